@@ -153,7 +153,8 @@ _container_option = click.option(
     multiple=True,
     callback=_parse_preferences,
     help="Which CPUs the workload must get: whole-cores, one-thread-per-core, performance-cores, efficiency-cores, one-l3-cache, "
-    "numa-node=ID, or near=DEVICE (a network interface, block device or PCI address). The list replaces the earlier one, and a "
+    "one-numa-node, numa-node=ID, or near=DEVICE (a network interface, block device or PCI address). "
+    "The list replaces the earlier one, and a "
     "change can move a running workload. An empty list removes it.",
 )
 @_container_option

@@ -118,7 +118,7 @@ def explain_each(
     that currently creates no pods. A workload's replicas are counted, but only the first one affects later pods.
     A manifest with the name of a running pod is checked as a resize or a replacement of that pod.
     """
-    inventory = DeviceInventory.of(devices)
+    inventory = DeviceInventory.of(devices, state)
     for each in pods:
         node = NodeSnapshot(
             managers, capacity, state, hugepages, is_paused, devices, inventory, queues=queues, rejected=rejected

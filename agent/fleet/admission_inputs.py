@@ -1,7 +1,7 @@
 """The annotation in which an agent publishes the inputs of pod admission.
 
 `kubectl pinfold fit` uses these inputs to make the same decision as the agent. The annotation describes free
-resources rather than individual pods, so its size depends only on the node's hardware.
+resources rather than individual pods, apart from unpinned pods with GPUs, so the node's hardware bounds its size.
 """
 
 from __future__ import annotations
@@ -16,7 +16,13 @@ from agent.errors import AgentError
 from agent.fleet.status import SCHEMA, parse_annotation
 from agent.formats.parsing.fields import Field, FieldError, integer, mapping, numbered
 from agent.formats.parsing.json_text import JSONText, compact, encode_object
-from agent.formats.stored.decision_record import decode_device_nodes, encode_config, encode_device_nodes
+from agent.formats.stored.decision_record import (
+    decode_cpu_counts,
+    decode_device_nodes,
+    encode_config,
+    encode_cpu_counts,
+    encode_device_nodes,
+)
 from agent.formats.stored.state import decode_grants, decode_set, encode_grants
 from agent.formats.workloads.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask
@@ -119,12 +125,14 @@ def decode_admission_inputs(annotation: str) -> AdmissionInputs:
 
 def _encode_inventory(inventory: DeviceInventory, *, counted: bool) -> dict[str, object]:
     encode = encode_device_counts if counted else encode_device_nodes
+    unpinned = {uid: encode_cpu_counts(counts) for uid, counts in inventory.unpinned.items()}
     return {
         "allocatable": encode(inventory.allocatable),
         "free": encode(inventory.free),
         "kubeletPolicy": inventory.kubelet_policy,
         "kubeletScope": inventory.kubelet_scope,
         "cpuTokens": inventory.has_tokens,
+        **({"unpinned": unpinned} if unpinned else {}),
     }
 
 
@@ -164,6 +172,7 @@ def _decode_inventory(root: Field, *, counted: bool) -> DeviceInventory:
         policy,
         root["kubeletScope"].text(),
         root["cpuTokens"].value is True,
+        unpinned={uid: decode_cpu_counts(counts) for uid, counts in root.get("unpinned").entries()},
     )
 
 

@@ -107,7 +107,7 @@ class StatusBuilder:
             static_pods=static,
         )
         free = free_for_new_pods(managers, state.grants, state.pods.values())
-        devices = DeviceInventory.of(agent_status.devices)
+        devices = DeviceInventory.of(agent_status.devices, state)
         inputs = AdmissionInputs(managers, free, total_requests, len(state.pods), agent_status.hugepages, devices)
         node = limit_node_annotations(
             status,

@@ -11,7 +11,7 @@ from agent.fleet.admission_inputs import ISOLATED_UID, AdmissionInputs
 from agent.fleet.allocation_details import AllocationDetails
 from agent.fleet.allocations import Allocation
 from agent.model.cpuset import union
-from agent.model.derived import without_key
+from agent.model.derived import without_key, without_keys
 from agent.model.device_counts import combine_devices
 from agent.model.pod import MEMORY, Pod
 from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices
@@ -23,6 +23,7 @@ from agent.policy.grants import hold_back, holds, reserve_memory
 from agent.policy.marks import has_wrong_size
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.devices import find_unpinned_cpus
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.tokens.device_choice import (
     DeviceInventory,
@@ -144,7 +145,7 @@ class RebuiltState:
             self.inputs,
             replace(self.state, pods={**self.state.pods, **gone}),
             {uid: each for uid, each in self.devices.items() if uid not in gone},
-            replace(self.inventory, free=free),
+            replace(self.inventory, free=free, unpinned=without_keys(self.inventory.unpinned, uids)),
             tuple(each for each in self.late if each.uid not in gone),
         )._decide(())
 
@@ -156,10 +157,13 @@ class RebuiltState:
             silent_sources=frozenset([_KEPT]),
             now_seconds=inf,
             hugepages=self.inputs.hugepages,
-            devices=NodeDevices(self.devices, inventory.allocatable if knows_devices else {}),
+            devices=NodeDevices(
+                self.devices, inventory.allocatable if knows_devices else {}, unpinned=inventory.unpinned
+            ),
         )
         after = decide(self.inputs.managers, _CAPACITY, self.state, seen, {}).state
-        return replace(self, state=replace(EMPTY_STATE, grants=after.grants, pods=after.pods))
+        inventory = replace(inventory, unpinned=find_unpinned_cpus(after, seen.devices))
+        return replace(self, state=replace(EMPTY_STATE, grants=after.grants, pods=after.pods), inventory=inventory)
 
 
 def _with_owners(free: Grants, allocations: Mapping[str, Allocation], detailed: Grants) -> Grants:

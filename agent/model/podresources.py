@@ -17,6 +17,8 @@ from agent.model.token_resource import CPU_TOKENS as CPU_TOKENS
 
 # resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology. See `CountedDevices`.
 DeviceNodes: TypeAlias = Mapping[str, Sequence[NodeMask]]
+# pod UID -> NUMA node -> the CPUs that the pod's containers in the shared pool request beside their GPUs
+UnpinnedCPUs: TypeAlias = Mapping[str, Mapping[int, int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,9 @@ class PodDevices:
 
     containers: Mapping[str, DeviceNodes] = field(default_factory=dict)  # name -> its devices
     allocatable: DeviceNodes = field(default_factory=dict)  # all devices on the node, allocated or not
+    # The remaining fields only break ties.
+    unpinned: Mapping[int, int] = field(default_factory=dict)  # the node's total of `UnpinnedCPUs`
+    claimed_nodes: NodeMask = 0  # those of the pod's claimed devices, if `containers` omits them
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +54,9 @@ class NodeDevices:
     kubelet_scope: str = ""
     claims: Mapping[str, PodClaims] = field(default_factory=dict)  # by UID; only pods with resource claims (DRA)
     claimable: DeviceNodes = field(default_factory=dict)  # the NUMA-local devices of the ResourceSlices, by driver
+    unpinned: UnpinnedCPUs = field(
+        default_factory=dict
+    )  # only for a state rebuilt from a report, which lacks those pods
 
     def of(self, uid: str) -> PodDevices | None:
         """Return a pod's devices, or None if it has none or they are not known yet."""

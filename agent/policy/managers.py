@@ -66,6 +66,8 @@ class ManagerConfig:
     confined_cpus: tuple[CPUSet, ...] = ()
     # False if pods keep their CFS quota, as with `enforcement.podQuota: strict`, or have none; affects only warnings
     removes_pod_quotas: bool = True
+    # False in the decision logs and reports of releases up to 0.6.0, which allocate within the merged hint alone
+    divides_cpus: bool = True
 
 
 class PlacementHint(StrEnum):
@@ -108,6 +110,11 @@ class Managers:
     def aligned(self) -> bool:
         """Whether resources are aligned to NUMA nodes, which is true for every topology policy except `none`."""
         return self.topology.name is not TopologyPolicyName.NONE
+
+    @property
+    def follows_devices(self) -> bool:
+        """Whether the rules of `agent.policy.allocation.locality` apply."""
+        return self.aligned and self.config.divides_cpus
 
     @property
     def effective_scope(self) -> TopologyScope:

@@ -1,7 +1,7 @@
 """Restricts an admission, resize or repair to the CPUs and memory that a pod's CPU preferences accept.
 
 There is no second allocator. The usual one runs with a CPU manager that treats all other CPUs as reserved and, for whole cores,
-has `full-pcpus-only`. For one L3 cache, it runs once for each cache until the pod fits.
+has `full-pcpus-only`. For one L3 cache or NUMA node, it runs once for each until the pod fits.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from agent.policy.pods.cpu_preferences import (
     NEAR,
     NO_PREFERENCES,
     NUMA_NODE,
+    ONE_NUMA_NODE,
     CPUPreferences,
+    InvalidPreferenceError,
     granted_preferences,
     has_other_request,
     requested_preferences,
@@ -71,6 +73,8 @@ def check_source(managers: Managers, pod: Pod, *, is_standalone: bool) -> None:
     if CPU_PREFERENCES not in pod.annotations or not (is_standalone or count_exclusive_cpus(managers, pod)):
         return
     wanted = requested_preferences(pod)
+    if wanted.one_numa_node and not managers.config.divides_cpus:  # both came with the same release
+        raise InvalidPreferenceError(f"the node's agent does not support {ONE_NUMA_NODE}; upgrade it")
     if not is_standalone:
         check_kubelet_preferences(wanted)
     if wanted and not count_exclusive_cpus(managers, pod):
@@ -123,10 +127,12 @@ def find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> li
     cpus &= machine.core_types.get(wanted.core_type, cpus)
     if wanted.numa_node is not None:
         cpus &= CPUSet(topology.numa_masks[wanted.numa_node])
-    if not wanted.one_l3:
-        return [cpus]
-    caches = (cpus & CPUSet(mask) for mask in topology.uncore_masks.values() if mask not in topology.without_uncore)
-    return list(filter(None, caches)) or [CPUSet()]
+    sets = [cpus]
+    if wanted.one_l3:
+        sets = [cpus & CPUSet(mask) for mask in topology.uncore_masks.values() if mask not in topology.without_uncore]
+    if wanted.one_numa_node:
+        sets = [part & CPUSet(mask) for part in sets for mask in topology.numa_masks.values()]
+    return list(filter(None, sets)) or [CPUSet()]
 
 
 def with_whole_cores(managers: Managers, wanted: CPUPreferences) -> Managers:
@@ -150,8 +156,8 @@ def restrict_managers(
 ) -> list[Managers]:
     """Return the managers with which to try a request in turn. The CPUs that the pod has stay acceptable.
 
-    The fullest L3 cache that has room comes first, so that empty ones remain for larger pods. Caches without room follow only
-    if there is no other, and then only the emptiest.
+    The fullest L3 cache or NUMA node that has room comes first, so that empty ones remain for larger pods. Those without room
+    follow only if there is no other, and then only the emptiest.
 
     count: the CPUs that the pod lacks.
     Raises UnavailablePreferenceError, unless the pod has exclusive CPUs. It then cannot get more.

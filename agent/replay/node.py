@@ -32,6 +32,7 @@ def decode_config(config: JSONObject) -> ManagerConfig:
         min_shared_cpus=config.get("min_shared_cpus"),
         isolated_cpus=CPUSet.parse(config.get("isolated_cpus") or ""),
         confined_cpus=tuple(map(CPUSet.parse, config.get("confined_cpus") or ())),
+        divides_cpus=config.get("divides_cpus") is True,
     )
 
 

@@ -24,6 +24,7 @@ from tests.e2e.device_sequences import (
     with_plugin,
 )
 from tests.e2e.device_twins import changed_pods, churn, preemption, priorities_and_webhook
+from tests.e2e.gpu_sequences import GPUPod, read_gpu_pod
 from tests.e2e.kubectl_plugin import listed
 from tests.e2e.node import POLLING
 from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_device_plugin
@@ -95,6 +96,22 @@ def test_pod_with_a_device_starts_pinned_with_the_default_values(cluster):
         assert "misaligned" not in cluster.in_agent("pinfold", "status")
     finally:
         cluster.run("kill", plugin)
+
+
+@pytest.mark.exhaustive("devices")
+def test_cpus_are_divided_like_eight_gpus_with_the_default_policies(cluster):
+    """It must precede the fixture `numa`, whose strict kubelet would reject the pod."""
+    with numa_worker(cluster) as numa:
+        numa.install()
+        driver, manifest = Driver(numa), numa.pod("server", 12, {GPU: 8}, runs=True)
+        wait_for_value(lambda: fit(numa, manifest).get("cpus"), "1-3,8-10,17-19,24-26", **POLLING)
+        driver.submit(manifest)
+        driver.wait_until_started("server")
+        assert numa.agent_pods()["server"]["containers"][0]["cpus"] == "1-3,8-10,17-19,24-26"
+        for cpus in (20, 8):
+            driver.resize("server", str(cpus))
+            wait_for_value(lambda: read_gpu_pod(numa, "server"), GPUPod([4, 4], [cpus // 2] * 2, False), **POLLING)
+        driver.clear()
 
 
 @pytest.mark.exhaustive("devices")

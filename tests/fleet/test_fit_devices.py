@@ -8,8 +8,10 @@ from dataclasses import replace
 import pytest
 
 from agent.display.explanation import explain_each
-from agent.fleet.admission_inputs import ADMISSION
+from agent.fleet.admission_inputs import ADMISSION, decode_admission_inputs
+from agent.fleet.allocation_details import NO_DETAILS
 from agent.fleet.fit import evaluate_workload_fit
+from agent.fleet.rebuilt_state import RebuiltState
 from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
@@ -115,6 +117,32 @@ def test_pod_without_devices_gets_the_predicted_cpus():
     predicted = fit(worker, 3, {})
     worker.run(named("web", guaranteed(3)))
     assert predicted.cpus == worker.state.grants.cpu.held_by("web") == CPUSet.parse("8-10")
+
+
+def test_fit_and_explain_divide_the_cpus_unless_the_agent_is_of_0_6_0():
+    worker = gpu_worker(kubelet="none", policy="best-effort")
+    explanation = explained(worker, 6, {GPU: "8"})
+    assert str(explanation.verdict.grants.cpu.held) == str(fit(worker, 6, {GPU: "8"}).cpus) == "1-3,8-10"
+    topology = worker.topology()
+    inputs = json.loads(topology["metadata"]["annotations"][ADMISSION])
+    del inputs["config"]["divides_cpus"]
+    topology["metadata"]["annotations"][ADMISSION] = json.dumps(inputs)
+    assert str(fit(worker, 6, {GPU: "8"}, agent=worker.node_view(topology)).cpus) == "1-6"
+
+
+def test_fit_explain_and_the_extender_leave_room_beside_the_gpu_of_an_unpinned_pod():
+    worker, pod = gpu_worker([("5500m", 1, 1)]), named("web", guaranteed(3))
+    inputs = decode_admission_inputs(worker.topology()["metadata"]["annotations"][ADMISSION])
+    rebuilt = RebuiltState.of(inputs, {}, NO_DETAILS)
+    predicted = {
+        fit(worker, 3, {}).cpus,
+        explained(worker, 3, {}).verdict.grants.cpu.held,
+        rebuilt.predict(pod).verdict.grants.cpu.held,
+        rebuilt.bind(pod)[0].state.grants.cpu.held,
+    }
+    worker.run(pod)
+    assert predicted == {worker.state.grants.cpu.held} == {CPUSet.parse("1-3")}
+    assert str(rebuilt.release(["p0"]).predict(pod).verdict.grants.cpu.held) == "8-10"
 
 
 def test_replicas_use_up_the_devices():

@@ -101,7 +101,7 @@ class Model:
         cpus, units = self.cpus(most, fractions), self.random.randint(1, 2 * most)
         main, other = guaranteed(cpus, str(units * self.unit)), f"cpu={self.cpus(2, fractions)} memory={self.unit}"
         if name in self.devices:
-            sizes = {**main.resources.limits, **amounts(f"{GPU}=1")}
+            sizes = {**main.resources.limits, **amounts(f"{GPU}={len(self.devices[name]['app'][GPU])}")}
             main = replace(main, resources=replace(main.resources, requests=sizes, limits=sizes))
         if shape == "pod":
             count = main.resources.limits["cpu"].value() + 2
@@ -123,10 +123,13 @@ class Model:
             self.pods = pods
             self.reconcile()
 
+    def draw_gpus(self) -> tuple[int, ...]:
+        return (1 << self.random.choice(self.nodes),) if self.random.random() < 0.2 else ()
+
     def arrive(self, most: int = 3, fractions: float = 0.1) -> None:
         name = f"p{len(self.shapes)}"
-        if self.source == "kubelet" and self.random.random() < 0.2:
-            self.devices[name] = {"app": {GPU: (1 << self.random.choice(self.nodes),)}}
+        if self.source == "kubelet" and (gpus := self.draw_gpus()):
+            self.devices[name] = {"app": {GPU: gpus}}
         self.request(self.build(name, most, fractions))
 
     def leave(self, name: str) -> None:

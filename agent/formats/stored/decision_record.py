@@ -263,6 +263,7 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
         "min_shared_cpus": config.min_shared_cpus,
         **({"isolated_cpus": str(config.isolated_cpus)} if config.isolated_cpus else {}),
         **({"confined_cpus": list(map(str, config.confined_cpus))} if config.confined_cpus else {}),
+        **({"divides_cpus": True} if config.divides_cpus else {}),
     }
 
 
@@ -323,17 +324,35 @@ def encode_devices(devices: PodDevices) -> dict[str, Any]:
         most = max(_MAX_EQUAL_DEVICES, sum(len(held.get(resource, ())) for held in devices.containers.values()))
         if len(masks) > most:
             allocatable[resource] = CountedDevices({mask: min(n, most) for mask, n in count_by_nodes(masks).items()})
-    return {
+    fields: dict[str, Any] = {
         "containers": {name: encode_device_nodes(held) for name, held in devices.containers.items()},
         "allocatable": encode_device_nodes(allocatable),
     }
+    if devices.unpinned:
+        fields["unpinned"] = encode_cpu_counts(devices.unpinned)
+    if devices.claimed_nodes:
+        fields["claimedNodes"] = list(node_ids(devices.claimed_nodes))
+    return fields
+
+
+def encode_cpu_counts(counts: Mapping[int, int]) -> dict[str, int]:
+    """Encode a number of CPUs for each NUMA node."""
+    return {str(node): count for node, count in sorted(counts.items())}
+
+
+def decode_cpu_counts(counts: Field) -> Mapping[int, int]:
+    """Decode the output of `encode_cpu_counts`, which may be absent. Raises FieldError."""
+    return numbered(counts.value, counts.path, integer) if counts.present else {}
 
 
 def decode_devices(value: object, path: str) -> PodDevices:
     """Decode the output of `encode_devices`. Raises FieldError if it is invalid."""
     devices = Field(value, path)
     return PodDevices(
-        devices["containers"].mapping(decode_device_nodes), devices["allocatable"].mapping(_decode_node_masks)
+        devices["containers"].mapping(decode_device_nodes),
+        devices["allocatable"].mapping(_decode_node_masks),
+        decode_cpu_counts(devices.get("unpinned")),
+        _decode_node_mask(devices.get("claimedNodes")),
     )
 
 

@@ -6,20 +6,24 @@ A draft exists only during one call of `agent.policy.allocation.scopes.admit`. A
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.pod import CPU, MEMORY, ContainerKind, Pod, most_at_once
+from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
+from agent.policy.allocation import locality
 from agent.policy.allocation.misalignment import Situation, anchors, misalignment
 from agent.policy.allocation.result import MergeStep
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
+from agent.policy.cpumanager.division import grow_divided
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers, PlacementHint
 from agent.policy.memorymanager.placement import check_page_sizes
 from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityError
+from agent.policy.topologymanager.devices import numa_nodes_of_devices
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import AllocationStrategy
@@ -48,6 +52,7 @@ class AdmissionDraft:
     # container ("" for the pod-level allocation) -> the CPUs it may use, ordinary or isolated; empty if unrestricted
     kinds: Mapping[str, CPUSet] = field(default_factory=dict)
     numa_order: tuple[int, ...] = ()  # see `DeviceHints.order`
+    devices: PodDevices | None = None  # see `DeviceHints.source`
 
     @property
     def shared_pool(self) -> CPUSet:
@@ -143,14 +148,23 @@ class AdmissionDraft:
     def _build_tie_breaker(
         self, providers: Sequence[ProviderHints], asked: Mapping[str, int]
     ) -> Callable[[NodeMask], tuple[int, ...]] | None:
-        """Return the key for equally good NUMA nodes: the scheduler's prediction, then the allocation strategy."""
+        """Return the key for equally good NUMA nodes: the scheduler's prediction, devices, and the allocation strategy."""
         policy = self.managers.topology
         has_strategy = policy.strategy is not AllocationStrategy.NONE
         unused = self._find_unused_prediction()
-        if not unused and not has_strategy:
+        devices = self.devices or PodDevices()
+        if not (unused or has_strategy or devices.unpinned or devices.claimed_nodes):
             return None
         utilizations = self._find_utilizations(providers) if has_strategy else {}
-        return lambda nodes: (*rank_by_prediction(unused, asked, nodes), rank_by_strategy(policy, utilizations, nodes))
+
+        def rank(nodes: NodeMask) -> tuple[int, ...]:
+            return (
+                *rank_by_prediction(unused, asked, nodes),
+                *locality.rank_by_devices(self.managers, devices, self.shared_pool, nodes, asked.get(CPU, 0)),
+                rank_by_strategy(policy, utilizations, nodes),
+            )
+
+        return rank
 
     def _find_unused_prediction(self) -> PredictedAmounts:
         """Return the predicted amounts, less those of the app containers and sidecars that are already aligned."""
@@ -195,6 +209,9 @@ class AdmissionDraft:
         searches = self.managers.cpu.searches_cores
         # The kubelet's check does not count reusable CPUs.
         cpu_static.check_physical_cpus(self.managers.cpu, free | reusable if searches else free, count)
+        if divided := self._pick_beside_devices(free | reusable, count, affinity, container):
+            return divided
+        free = self._leave_room_for_unpinned(free, count, affinity)
         requests = self._core_requests(count, container) if searches else []
         forced = affinity.affinity.bit_count() if affinity.affinity and devices else 0
         try:
@@ -205,6 +222,72 @@ class AdmissionDraft:
             taken = count - error.requested  # the kubelet's text omits the CPUs that were found within the affinity
             note = f"; in total: requested={count}, available={error.available + taken}" if taken else ""
             raise AllocationError(str(error), hint=error.hint, note=note, shortage=Shortage()) from error
+
+    def _pick_beside_devices(self, free: CPUSet, count: int, affinity: Hint, container: str) -> CPUSet | None:
+        """Return None if the merged hint decides. A preferred one still limits the NUMA nodes."""
+        manager = self.managers.cpu
+        assert manager is not None
+        nodes = affinity.affinity or 0
+        if affinity.preferred and nodes.bit_count() < 2:
+            return None
+        if (division := locality.find_division(self.managers, self.devices, container)) is None:
+            return None
+        if affinity.preferred:
+            free &= cpu_static.affine_cpus(manager, nodes)
+        held = CPUSet()
+        if not container:  # the slices of a pod-level allocation need room beside their own devices
+            slices = exclusive_requests(self.pod, self.managers.gates).cpus
+            for member in self.pod.containers:
+                own = locality.find_division(self.managers, self.devices, member.name)
+                size = min(slices.get(member.name, 0), count - len(held))
+                if own is not None and own != division and member.kind is not ContainerKind.INIT:
+                    held |= grow_divided(manager, own, free - held, CPUSet(), size) or CPUSet()
+        return grow_divided(manager, division, free, held, count)
+
+    def _leave_room_for_unpinned(self, free: CPUSet, count: int, affinity: Hint) -> CPUSet:
+        """Return the free CPUs for a request that spans NUMA nodes. Packing would otherwise fill one of them completely."""
+        manager = self.managers.cpu
+        nodes = affinity.affinity or 0
+        if manager is None or self.devices is None or nodes.bit_count() < 2:
+            return free
+        rest = free - locality.find_spared_cpus(manager, self.shared_pool, self.devices.unpinned)
+        room = manager.usable(rest - manager.reserved) & cpu_static.cpus_of_numa_nodes(manager, nodes)
+        return rest if len(room) >= count else free
+
+    def follow_devices(self, container: str, cpus: CPUSet, request: Mapping[str, int] | None, merged: Hint) -> Hint:
+        """Return the affinity for the memory of a container, or of the pod (""), that has got these CPUs, and record it."""
+        managers, machine = self.managers, self.managers.machine
+        if self.devices is None or managers.topology.name.is_strict or not merged.affinity:
+            return merged
+        own = locality.find_followed_devices(managers, self.devices, container)
+        nodes = merged.affinity
+        has_moved = bool(own) and not merged.preferred
+        if has_moved:
+            gpu_nodes = locality.find_gpu_nodes(machine, own)
+            nodes = cpu_static.numa_nodes_of(machine.topology, cpus) or gpu_nodes
+            if not gpu_nodes and merged.affinity == numa_nodes_of_devices(own):
+                nodes |= merged.affinity  # a NIC uses local buffers even without local CPUs
+        if managers.memory is not None and request:
+            nodes = locality.find_memory_group(managers, self.devices, nodes)
+            # A hint that is not preferred can be a part of a divided pod's group, which the kubelet would break up.
+            groups = {state.cells for state in self.machine.values() if state.assignments and state.cells & nodes}
+            if has_moved or nodes != merged.affinity or groups - {nodes}:
+                ranked = locality.rank_numa_nodes(machine, own) or machine.numa_nodes
+                order = [node for node in ranked if machine.nodes_with_memory >> node & 1]
+                nodes = locality.choose_memory_nodes(self.machine, request, self.memory_reuse, nodes, order)
+        if not nodes or (nodes == merged.affinity and not has_moved):
+            return merged
+        self._record_affinity(container, nodes | (cpu_static.numa_nodes_of(machine.topology, cpus) or 0))
+        return Hint(nodes, False)
+
+    def _record_affinity(self, container: str, nodes: NodeMask) -> None:
+        """Replace the result of the last merge, so that the pod's record and `explain` have the NUMA nodes in use."""
+        self.affinities |= dict.fromkeys([container] if container else self.affinities, Hint(nodes, False))
+        step = self.merges[-1]
+        if not step.container:
+            nodes = union_of(hint.affinity or 0 for hint in self.affinities.values())
+        if not step.merged.best.preferred:
+            self.merges[-1] = replace(step, merged=replace(step.merged, best=Hint(nodes, False)))
 
     def commit(self, grants: Grants) -> Grants:
         """Return a copy of the node's allocations (`grants`) that includes this pod's allocation."""

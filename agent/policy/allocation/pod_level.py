@@ -9,12 +9,15 @@ Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_stati
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks
 from agent.policy.allocation.draft import AdmissionDraft
+from agent.policy.allocation.locality import find_division
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
+from agent.policy.cpumanager.division import Division, grow_divided
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.memorymanager.placement import allocate_memory
@@ -43,11 +46,13 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
     if managers.cpu is not None and asked.pod_cpus:
         check_shared_pool("cpu", pod.containers, asked.cpus, asked.pod_cpus)
         draft.pod_cpus = draft.pick_cpus(asked.pod_cpus, affinity, devices=bool(devices.pod))
+        divisions = {name: find_division(managers, draft.devices, name) for name in asked.cpus}
         try:
-            draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus)
+            draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus, divisions)
         except NotEnoughCPUs as error:
             raise AllocationError(str(error), hint=error.hint, shortage=Shortage()) from error
         draft.shared -= draft.pod_cpus
+    affinity = draft.follow_devices("", draft.pod_cpus, memory, affinity)
     if managers.memory is not None and memory:
         _check_pod_shared_memory_pool(pod, asked, memory)
         draft.pod_memory, draft.machine = allocate_memory(draft.machine, memory, affinity, {})
@@ -77,17 +82,25 @@ def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: 
         raise EmptyPodSharedPoolError.long_running(resource)
 
 
-def slice_cpus(manager: CPUManager, pod: Pod, slices: Mapping[str, int], pod_cpus: CPUSet) -> dict[str, CPUSet]:
+def slice_cpus(
+    manager: CPUManager,
+    pod: Pod,
+    slices: Mapping[str, int],
+    pod_cpus: CPUSet,
+    divisions: Mapping[str, Division | None] | None = None,
+) -> dict[str, CPUSet]:
     """Divide the pod-level CPUs among the pod's containers.
 
     Exclusive CPUs are assigned in spec order. Sidecars and app containers keep theirs; a regular init container's
     CPUs can be reused by later containers. The remainder is the pod shared pool, which sidecars without exclusive
     CPUs also use.
 
+    divisions: by container, if the pod has devices.
     Raises NotEnoughCPUs if the containers request more than the pod has.
     """
     entries: dict[str, CPUSet] = {}
     pool = pod_cpus
+    any_threads = replace(manager, options=replace(manager.options, full_pcpus_only=False))  # slices can share a core
     for container in pod.containers:
         count = slices.get(container.name)
         if count is None:
@@ -95,6 +108,8 @@ def slice_cpus(manager: CPUManager, pod: Pod, slices: Mapping[str, int], pod_cpu
                 entries[container.name] = pool
             continue
         cpus = take_cpus(manager.topology, pool, count, manager.pick)
+        if divisions and (division := divisions.get(container.name)):
+            cpus = grow_divided(any_threads, division, pool, CPUSet(), count) or cpus
         entries[container.name] = cpus
         if container.kind is not ContainerKind.INIT:
             pool -= cpus

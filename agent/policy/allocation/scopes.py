@@ -16,6 +16,7 @@ from agent.model.plurals import format_count
 from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft, find_prediction
+from agent.policy.allocation.locality import sort_by_devices
 from agent.policy.allocation.pod_level import admit_pod_level
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.avoidance import avoid_confined_cpus
@@ -63,17 +64,35 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     asked = exclusive_requests(pod, managers.gates)
     if holds(grants, pod.uid):
         return AdmissionResult(True, grants, asked)
-    usual = _admit_in_any_order(managers, grants, pod, asked, devices)
+    usual = _admit_beside_devices(managers, grants, pod, asked, devices)
     if not usual.admitted or not managers.config.confined_cpus:
         return usual
 
     def admit_again(managers: Managers, grants: Grants) -> AdmissionResult | None:
-        result = _admit_in_any_order(managers, grants, pod, asked, devices)
+        result = _admit_beside_devices(managers, grants, pod, asked, devices)
         return result if result.admitted else None
 
     keeps_nodes = bool(devices.containers) or _is_as_predicted(managers, pod, usual)
     best, after = avoid_confined_cpus(managers, grants, pod.uid, usual, admit_again, has_devices=keeps_nodes)
     return replace(best, grants=after)
+
+
+def _admit_beside_devices(
+    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, devices: DeviceHints
+) -> AdmissionResult:
+    """Admit the pod by the rules of `locality`. They reject no pod, and admit no other pod under a strict policy."""
+    hints_alone = replace(devices, source=None)
+    source, is_strict = devices.source, managers.topology.name.is_strict
+    can_differ = source is not None and bool(
+        source.containers or source.unpinned or source.claimed_nodes or not is_strict
+    )
+    if not can_differ or not managers.follows_devices:
+        return _admit_in_any_order(managers, grants, pod, asked, hints_alone)
+    beside = _admit_in_any_order(managers, grants, pod, asked, devices)
+    if beside.admitted and not is_strict:
+        return beside
+    plain = _admit_in_any_order(managers, grants, pod, asked, hints_alone)
+    return beside if beside.admitted and plain.admitted else plain
 
 
 def _admit_in_any_order(
@@ -107,15 +126,16 @@ def _is_as_predicted(managers: Managers, pod: Pod, result: AdmissionResult) -> b
 def _admit_with_preferences(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, devices: DeviceHints
 ) -> AdmissionResult:
-    """Admit the pod to the CPUs that it accepts. Of the L3 caches that align it, a predicted one or the first wins."""
+    """Admit the pod to the CPUs that it accepts. Of the choices that align it, a predicted one or the first wins."""
     try:
         if not (wanted := effective_preferences(managers, grants, pod)):
             return _admit_with_whole_cores(managers, grants, pod, asked, devices)
-        choices = restrict_managers(managers, grants, pod, wanted, count=count_exclusive_cpus(managers, pod))
+        count = count_exclusive_cpus(managers, pod)
+        choices = restrict_managers(managers, grants, pod, wanted, count=count)
     except Refusal as rejection:
         return AdmissionResult.refused(grants, asked, rejection)
     results = []
-    for restricted in choices:
+    for restricted in sort_by_devices(managers, choices, devices.source, grants.cpu.default, count):
         results.append(result := _admit_restricted(restricted, grants, pod, wanted, asked, devices))
         if _is_aligned(result) and (
             PREDICTED_PLACEMENT not in pod.annotations or _is_as_predicted(managers, pod, result)
@@ -188,6 +208,7 @@ def _try_admit(
 ) -> AdmissionResult:
     """Try to admit the pod, taking each container's CPUs from the pool (ordinary or isolated) chosen in `draft.kinds`."""
     managers, pod, draft.numa_order = draft.managers, draft.pod, devices.order
+    draft.devices = devices.source
     try:
         if requests.pod_level and managers.effective_scope is TopologyScope.POD:
             admit_pod_level(draft, requests, devices)
@@ -248,6 +269,7 @@ def _allocate_for_container(
         draft.shared -= cpus
         draft.cpu_reuse = cpu_static.reusable_after(container.kind, draft.cpu_reuse, cpus)
     request = requests.memory.get(container.name)
+    affinity = draft.follow_devices(container.name, draft.cpus.get(container.name, CPUSet()), request, affinity)
     if managers.memory is not None and request:
         blocks, draft.machine = allocate_memory(draft.machine, request, affinity, draft.memory_reuse)
         draft.memory_reuse = memory_static.reusable_after(container.kind, draft.memory_reuse, blocks)

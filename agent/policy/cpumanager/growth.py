@@ -85,15 +85,7 @@ def _choose_enlarged_cpuset(
     return current_cpus | _take_nearest_cpus(manager, usable_cpus, current_cpus, additional_count, affinity)
 
 
-def shrink(
-    manager: CPUManager,
-    held: CPUSet,
-    first: CPUSet,
-    total: int,
-    *,
-    preferred: Sequence[CPUSet] = (),
-    spread: Iterable[CPUSet] = (),
-) -> CPUSet:
+def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int, *, preferred: Sequence[CPUSet] = ()) -> CPUSet:
     """Shrink a cpuset to `total` CPUs, keeping the CPUs of its initial allocation.
 
     Among the other CPUs, the preferred ones are kept first, and then those on the NUMA nodes of the initial allocation.
@@ -101,28 +93,23 @@ def shrink(
     held: the current cpuset.
     first: the CPUs of the initial allocation. CPUs that have gone offline are ignored.
     preferred: sets of CPUs, best first.
-    spread: sets of CPUs, each of which keeps at least one core if `total` allows it.
     """
     if total >= len(held):
         return held
 
-    def extend(kept: CPUSet, region: CPUSet, most: int) -> CPUSet:
+    def extend(kept: CPUSet, region: CPUSet) -> CPUSet:
         free = manager.usable((held & region) - kept - manager.reserved)
-        if len(free) <= most - len(kept):
+        if len(free) <= total - len(kept):
             return kept | free
-        return grow(manager, free, kept, most - len(kept), numa_nodes_of(manager.topology, kept))
+        return grow(manager, free, kept, total - len(kept), numa_nodes_of(manager.topology, kept))
 
     kept = with_held_siblings(manager, first & held, held)
     if len(kept) > total:
         kept = first & held
     best = kept
     with suppress(SMTAlignmentError):  # with cores of different sizes, the preferred ones may not add up to `total`
-        for region in spread:
-            for each in preferred:
-                if not best & region:
-                    best = extend(best, region & each, min(len(best) + manager.pick.cpu_group_size, total))
         for region in preferred:
-            best = extend(best, region, total)
+            best = extend(best, region)
         if len(best) == total:
             return best
     return grow(manager, held - kept, kept, total - len(kept), numa_nodes_of(manager.topology, kept))

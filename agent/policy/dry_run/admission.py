@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
+from agent.model.cpuset import format_list, node_mask, union_of
 from agent.model.derived import without_key
 from agent.model.pod import Pod
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDevices
@@ -28,6 +29,7 @@ from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.cpu_preferences import valid_preferences, with_granted
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
@@ -116,7 +118,7 @@ def try_pod(node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable
     here = _find_running_pod(node.state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
         return _review_admitted_pod(node, here, enforcement_notes)
-    return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices)), desired, here)
+    return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices, node.state)), desired, here)
 
 
 def try_template(node: NodeSnapshot, desired: DesiredPod, template: Template) -> DryRun:
@@ -213,7 +215,9 @@ def _try_new_pod(
     amounts, inventory = PodAmounts(), node.inventory
     is_workload = template is not None and template.kind != "Pod"  # only a kubelet runs its pods
     if replaced_pod is not None:  # its devices become free
-        inventory = DeviceInventory.of(replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)))
+        inventory = DeviceInventory.of(
+            replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)), state
+        )
     admit = partial(
         admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not is_workload
     )
@@ -257,6 +261,7 @@ def _try_new_pod(
     notes += queue.notes()
     notes += format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
+    notes += _warn_about_memory_without_cpus(managers, verdict.grants, pod)
     may_have_local_devices = node.unchecked_devices or (held_devices is not None and held_devices.containers)
     if may_have_local_devices and verdict.admitted and not predicted.misaligned:  # otherwise it has the remedy already
         notes += _warn_about_device_preferences(managers, pod, template)
@@ -279,6 +284,18 @@ def _try_new_pod(
     named = pod if template is None else replace(pod, name=template.name)
     record = PodRecord(named, fingerprint=desired.fingerprint)
     return DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+
+
+def _warn_about_memory_without_cpus(managers: Managers, grants: Grants, pod: Pod) -> list[str]:
+    with_cpus = node_mask(managers.machine.topology.numa_masks)
+    nodes = union_of(block.nodes for block in charged_blocks(grants.memory, pod.uid) if not block.nodes & with_cpus)
+    if not nodes:
+        return []
+    warning = (
+        f"memory is pinned to NUMA node {format_list(nodes)}, which has no CPUs and may be slower, as CXL memory is: "
+        "request less memory, or reserve all of that node in reservedMemory"
+    )
+    return [warning]
 
 
 def _warn_about_device_preferences(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
@@ -325,6 +342,7 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
     notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
     if advice := describe_unpinned_memory(managers, record, state.grants):
         notes.append(f"memory not pinned: {advice}")
+    notes += _warn_about_memory_without_cpus(managers, state.grants, pod)
     if record.degraded is not None:
         notes.insert(0, f"degraded ({record.degraded.reason}): {record.degraded.message}")
     return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)

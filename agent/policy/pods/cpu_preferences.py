@@ -19,14 +19,14 @@ from agent.policy.go_text import parse_bool
 from agent.policy.refusal import Refusal
 
 WHOLE_CORES, ONE_THREAD, ONE_L3 = "whole-cores", "one-thread-per-core", "one-l3-cache"
-NUMA_NODE, NEAR = "numa-node", "near"
+ONE_NUMA_NODE, NUMA_NODE, NEAR = "one-numa-node", "numa-node", "near"
 CORE_TYPES = ("performance", "efficiency")  # the keys of `Machine.core_types`
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+@-]{0,63}")
 _NODE_ID = re.compile(r"[0-9]{1,3}")
 _MAX_LENGTH = 1000
 _USAGE = (
-    f"use {WHOLE_CORES}, {ONE_THREAD}, performance-cores, efficiency-cores, {ONE_L3}, {NUMA_NODE}=ID or {NEAR}=DEVICE, "
-    "separated by commas"
+    f"use {WHOLE_CORES}, {ONE_THREAD}, performance-cores, efficiency-cores, {ONE_L3}, {ONE_NUMA_NODE}, "
+    f"{NUMA_NODE}=ID or {NEAR}=DEVICE, separated by commas"
 )
 
 
@@ -50,6 +50,7 @@ class CPUPreferences:
     one_l3: bool = False
     numa_node: int | None = None
     device: str = ""  # if set, `numa_node` is this device's, or None if that is unknown
+    one_numa_node: bool = False
 
     def __bool__(self) -> bool:
         return self != NO_PREFERENCES
@@ -60,6 +61,7 @@ class CPUPreferences:
             *(f"{ONE_THREAD}={name}" if name else ONE_THREAD for name in sorted(self.one_thread)),
             self.core_type and f"{self.core_type}-cores",
             self.one_l3 and ONE_L3,
+            self.one_numa_node and ONE_NUMA_NODE,
             self.device and f"{NEAR}={self.device}",
             self.numa_node is not None and f"{NUMA_NODE}={self.numa_node}",
         )
@@ -77,7 +79,7 @@ class CPUPreferences:
     def describe(self) -> str:
         """Describe the accepted CPUs, as in "whole performance cores of one L3 cache"."""
         kind = " ".join(filter(None, ("whole" * self.needs_whole_cores, self.core_type)))
-        node = "" if self.numa_node is None else f" on NUMA node {self.numa_node}"
+        node = " on one NUMA node" * self.one_numa_node if self.numa_node is None else f" on NUMA node {self.numa_node}"
         return (f"{kind} cores" if kind else "CPUs") + " of one L3 cache" * self.one_l3 + node
 
     def uses_one_thread(self, container: str) -> bool:
@@ -102,6 +104,8 @@ def parse_preferences(text: str, *, is_granted: bool = False) -> CPUPreferences:
             found = replace(found, whole_cores=True)
         elif word == ONE_L3:
             found = replace(found, one_l3=True)
+        elif word == ONE_NUMA_NODE:
+            found = replace(found, one_numa_node=True)
         elif name == ONE_THREAD and (value or not equals):
             found = replace(found, one_thread=found.one_thread | {value})
         elif word.endswith("-cores") and (kind := word.removesuffix("-cores")) in CORE_TYPES:

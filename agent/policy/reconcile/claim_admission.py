@@ -1,4 +1,4 @@
-"""Admits a pod beside its claimed devices if it fits there, and otherwise as if it had no claims.
+"""Admits a pod beside its claimed devices if it fits there, and otherwise as close to them as the topology policy allows.
 
 The scheduler chooses such devices without knowing where CPUs are free, so they never keep a pod from getting its allocation.
 Each attempt is an ordinary admission with other `PodDevices`. The decision log stores those of the attempt that counts.
@@ -12,6 +12,7 @@ from dataclasses import replace
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import NodeDevices, PodDevices
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
+from agent.policy.allocation.locality import find_gpu_nodes
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.managers import Managers
 from agent.policy.reconcile.claimed_devices import group_by_container
@@ -19,10 +20,10 @@ from agent.policy.reconcile.devices import (
     describe_misalignment,
     devices_for_admission,
     is_beside_devices,
-    numa_nodes_of_devices,
     with_claimed_devices,
     with_local_devices,
 )
+from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
 from agent.policy.topologymanager.options import TopologyScope
 
 Admit = Callable[[PodDevices | None], AdmissionResult]
@@ -44,20 +45,32 @@ def list_device_choices(managers: Managers, pod: Pod, devices: NodeDevices) -> l
 
 
 def admit_beside_claims(managers: Managers, pod: Pod, devices: NodeDevices, admit: Admit) -> AdmissionResult | None:
-    """Return the admission of a pod beside all of its devices; None if it has no claimed ones, or does not fit there."""
+    """Return the admission of a pod beside all of its devices; None if it has no claimed ones, or does not fit there.
+
+    Under `best-effort`, a pod that fits there only in part gets that part, as with the devices of a device plugin.
+    """
     if (hints := find_claim_hints(managers, pod, devices)) is None:
         return None
     from_plugins = devices.of(pod.uid) or PodDevices()
     local = [item for item in with_claimed_devices(pod, devices).containers.items() if numa_nodes_of_devices(item[1])]
+    in_part = None
     for attempt in _list_attempts(managers, pod, hints):
         verdict = admit(attempt)
-        if (
-            verdict.admitted
-            and all(is_beside_devices(managers, verdict.grants, pod.uid, name, held) for name, held in local)
-            and not describe_misalignment(managers, verdict.grants, pod.uid, from_plugins)
-        ):
+        if not verdict.admitted:
+            continue
+        is_beside_plugins = not describe_misalignment(managers, verdict.grants, pod.uid, from_plugins)
+        if is_beside_plugins and all(is_beside_devices(managers, verdict.grants, pod.uid, *item) for item in local):
             return replace(verdict, devices=attempt)
-    return None
+        has_gpus = any(find_gpu_nodes(managers.machine, held) for _, held in local)
+        if in_part is None and (is_beside_plugins or has_gpus):
+            in_part = replace(verdict, devices=attempt)
+    return in_part if managers.follows_devices and not managers.topology.name.is_strict else None
+
+
+def with_claimed_nodes(managers: Managers, pod: Pod, devices: NodeDevices, own: PodDevices) -> PodDevices:
+    """Return the input for `admit_without_claims`, with which the NUMA nodes nearest to the claimed devices win a tie."""
+    claimed = merge_container_devices(group_by_container(pod, devices.claims.get(pod.uid, NO_CLAIMS)).values())
+    return replace(own, claimed_nodes=find_gpu_nodes(managers.machine, claimed) or numa_nodes_of_devices(claimed))
 
 
 def _list_attempts(managers: Managers, pod: Pod, hints: PodDevices) -> Iterator[PodDevices]:

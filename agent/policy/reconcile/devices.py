@@ -8,24 +8,29 @@ A pod whose devices stay unknown is reported too, because nothing shows that it 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from functools import reduce
 from operator import and_
 
-from agent.model.cpuset import CPUSet, NodeMask, format_list, union_of
+from agent.model.accelerators import is_accelerator, select_accelerators
+from agent.model.cpuset import CPUSet, NodeMask, format_list
 from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_nodes, select_devices
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
+from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
 from agent.policy.admission.device_preferences import add_misalignment_advice
+from agent.policy.allocation.device_causes import describe_remote_memory, explain_remote_devices
+from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus, describe_stranded_gpus, sum_unpinned_cpus
+from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pod_sources import source_traits
 from agent.policy.reconcile.claimed_devices import group_by_container
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.topologymanager.devices import describe_devices
+from agent.policy.topologymanager.devices import describe_devices, numa_nodes_of_devices
 
 DEVICES_AWAITED = "DevicesAwaited"  # the unplaced reason while the kubelet has not reported the pod's devices
 DEVICES_ELSEWHERE = "DevicesElsewhere"
@@ -54,6 +59,25 @@ def are_devices_known(managers: Managers, pod: Pod, devices: NodeDevices) -> boo
     """Return whether the pod can be moved without leaving devices that have not been reported yet."""
     is_awaited = _unreported_resources(pod, devices) or devices.claims.get(pod.uid, NO_CLAIMS).is_awaited
     return not (managers.aligned and is_awaited)
+
+
+def assume_unknown_gpus(managers: Managers, grants: Grants, pod: Pod, devices: NodeDevices) -> PodDevices | None:
+    """Return GPUs that are divided like the pod's CPUs; None if its real devices are known, or cannot have divided them.
+
+    An agent that has just started may find a resize before it knows any devices, and must not undo the division.
+    """
+    has_unknown_claims = bool(devices.claims.get(pod.uid, NO_CLAIMS).unknown)
+    unreported = list(filter(is_accelerator, _unreported_resources(pod, devices)))
+    assumed = {}
+    for container in pod.containers:
+        limits = container.resources.limits
+        gpus = sum(limits[name].value() for name in unreported if name in limits)
+        cpus = _exclusive_cpus(grants, pod.uid, container.name) & managers.machine.topology.all
+        masks = tuple(sorted(1 << managers.machine.topology.by_id[cpu].numa for cpu in cpus))
+        width = len(set(masks))
+        if width > 1 and (has_unknown_claims or gpus >= width):
+            assumed[container.name] = {"gpus": masks}
+    return PodDevices(assumed) if assumed and managers.follows_devices else None
 
 
 def advance_waits(
@@ -109,6 +133,23 @@ def with_local_devices(containers: Mapping[str, DeviceNodes], allocatable: Devic
     if any(any(count_by_nodes(masks)) for held in containers.values() for masks in held.values()):
         return PodDevices(containers, allocatable)
     return PodDevices({}, allocatable) if any(any(count_by_nodes(masks)) for masks in allocatable.values()) else None
+
+
+def find_unpinned_cpus(state: State, devices: NodeDevices) -> UnpinnedCPUs:
+    """Return what each pod requests of the shared pool beside its GPUs. An unplaced pod is waiting to leave that pool."""
+    by_pod = dict(devices.unpinned)
+    for uid in {**devices.pods, **devices.claims}:
+        record = state.pods.get(uid)
+        if record is not None and record.unplaced is None:
+            own = with_claimed_devices(record.pod, devices).containers
+            if counts := count_unpinned_cpus(state.grants, record.pod, own):
+                by_pod[uid] = counts
+    return by_pod
+
+
+def with_unpinned_cpus(devices: PodDevices | None, unpinned: UnpinnedCPUs) -> PodDevices | None:
+    """Return the input for an admission that leaves room beside the GPUs of unpinned pods."""
+    return devices if devices is None else replace(devices, unpinned=sum_unpinned_cpus(unpinned))
 
 
 def requests_extended_resources(pod: Pod) -> bool:
@@ -200,7 +241,7 @@ def requested_device_resources(container: Container) -> Iterator[str]:
 def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mapping[str, PodProblem]:
     """Describe each pod whose devices are not known to be NUMA-aligned with its exclusive CPUs, by pod UID.
 
-    If a container has no exclusive CPUs, its devices are compared with its pinned memory instead.
+    If a container has no exclusive CPUs, its devices are compared with its pinned memory and the shared pool instead.
     """
     if not managers.aligned or managers.machine.numa_mask.bit_count() < 2:
         return {}
@@ -208,12 +249,14 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
     may_have_devices = bool(devices.error or devices.allocatable)
     for uid in dict.fromkeys((*devices.pods, *devices.claims, *(state.grants.holders if may_have_devices else ()))):
         record = state.pods.get(uid)
-        if record is None or not holds(state.grants, uid):
+        if record is None or record.unplaced is not None:
             continue
         claims = devices.claims.get(uid, NO_CLAIMS)
         own = with_claimed_devices(record.pod, devices) if claims.devices else devices.of(uid) or PodDevices()
-        if text := describe_misalignment(managers, state.grants, uid, own):
-            found[uid] = PodProblem(DEVICES_ELSEWHERE, add_misalignment_advice(managers, record.pod, text))
+        if text := explain_misalignment(managers, state.grants, record.pod, own, state.pods):
+            found[uid] = PodProblem(DEVICES_ELSEWHERE, text)
+        elif not holds(state.grants, uid):
+            continue
         elif may_have_devices and (missing := _unreported_resources(record.pod, devices)):
             why = devices.error or "the kubelet has not reported these devices"
             found[uid] = PodProblem(DEVICES_UNKNOWN, f"the NUMA nodes of {', '.join(missing)} are unknown: {why}")
@@ -226,6 +269,30 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
 def alignment_notes(marks: Mapping[str, PodProblem], pod: Pod) -> tuple[str, ...]:
     """Return the note for `explain` if the pod is among the results of `misaligned`."""
     return (f"misaligned: {marks[pod.uid].message}",) if pod.uid in marks else ()
+
+
+def explain_misalignment(
+    managers: Managers, grants: Grants, pod: Pod, devices: PodDevices, pods: Mapping[str, PodRecord]
+) -> str:
+    """Return the message of a misaligned pod, with the causes that recreating it would not remove; "" if it is aligned.
+
+    pods: the node's pods by UID, as far as they are known.
+    """
+    if not managers.aligned:
+        return ""
+    remote, others = [], []
+    for name, held in sorted(devices.containers.items()):
+        cpus = _exclusive_cpus(grants, pod.uid, name)
+        memory = _pinned_memory(grants, pod.uid, name)
+        compared = grants
+        if text := describe_remote_memory(managers, grants, pod.uid, cpus, memory, held, pods):
+            others.append(f"container {name} {text}")
+            compared = Grants(grants.cpu)  # so that the memory is described only once
+        if text := describe_misalignment(managers, compared, pod.uid, PodDevices({name: held}, devices.allocatable)):
+            cause = explain_remote_devices(managers, pod, cpus, held)
+            remote.append(f"{text} ({cause})" if cause else text)
+    others += describe_stranded_gpus(managers, grants, pod, devices.containers)
+    return "; ".join(filter(None, (add_misalignment_advice(managers, pod, "; ".join(remote)), *others)))
 
 
 def describe_misalignment(managers: Managers, grants: Grants, uid: str, devices: PodDevices) -> str:
@@ -259,7 +326,7 @@ def _describe_misaligned_devices(
                 f"container {container} has {describe_devices(resource, far)}, "
                 f"but is allocated {what} on NUMA node {format_list(nodes)}"
             )
-        elif is_driver_name(resource) and _has_needless_remote_memory(grants, memory, device_nodes):
+        elif is_driver_name(resource) and _has_needless_remote_memory(managers, grants, cpus, memory, device_nodes):
             yield (
                 f"container {container} has {describe_devices(resource, masks)}, "
                 f"but is allocated memory on NUMA node {format_list(nodes_of(memory))}"
@@ -269,21 +336,19 @@ def _describe_misaligned_devices(
 def is_beside_devices(managers: Managers, grants: Grants, uid: str, container: str, device_nodes: DeviceNodes) -> bool:
     """Return whether a container's CPUs and memory are on the NUMA nodes of its devices, as far as their size allows."""
     _, nodes = _allocated_numa_nodes(managers.machine, grants, uid, container)
+    cpus = _exclusive_cpus(grants, uid, container)
     return not (
         (nodes and not nodes & numa_nodes_of_devices(device_nodes))
-        or _has_needless_remote_cpus(managers, _exclusive_cpus(grants, uid, container), device_nodes)
-        or _has_needless_remote_memory(grants, _pinned_memory(grants, uid, container), device_nodes)
+        or _has_needless_remote_cpus(managers, cpus, device_nodes)
+        or _has_needless_remote_memory(managers, grants, cpus, _pinned_memory(grants, uid, container), device_nodes)
     )
 
 
-def numa_nodes_of_devices(device_nodes: DeviceNodes) -> NodeMask:
-    """Return the NUMA nodes that have any of these devices."""
-    return union_of(mask for masks in device_nodes.values() for mask in count_by_nodes(masks))
-
-
-def _has_needless_remote_memory(grants: Grants, memory: Blocks, device_nodes: DeviceNodes) -> bool:
-    """Return whether some of the memory is beside none of the devices, although the devices' NUMA nodes are large enough."""
-    beside = numa_nodes_of_devices(device_nodes)
+def _has_needless_remote_memory(
+    managers: Managers, grants: Grants, cpus: CPUSet, memory: Blocks, device_nodes: DeviceNodes
+) -> bool:
+    """Return whether some of the memory is beside no device and no CPU, although their NUMA nodes are large enough."""
+    beside = numa_nodes_of_devices(device_nodes) | (numa_nodes_of(managers.machine.topology, cpus) or 0)
     tables = [numa.memory for node, numa in grants.memory.machine.items() if beside >> node & 1]
     return bool(nodes_of(memory) & ~beside) and all(
         block.size <= sum(table[block.type].allocatable for table in tables if block.type in table) for block in memory
@@ -310,8 +375,11 @@ def _is_needlessly_spread(
 ) -> bool:
     """Return whether no NUMA node has all these devices, although one is large enough for them, the CPUs and the memory.
 
-    Claimed devices do not count, because the scheduler chooses them without regard to NUMA nodes.
+    Claimed devices do not count, because the scheduler chooses them without regard to NUMA nodes. Nor does a container
+    that is divided like its GPUs.
     """
+    if len(select_accelerators(device_nodes).counts) > 1:
+        return False
     local = {name: select_devices(masks, -1) for name, masks in device_nodes.items() if not is_driver_name(name)}
     if reduce(and_, (mask for each in local.values() for mask in each.counts), -1):
         return False

@@ -50,16 +50,24 @@ from agent.policy.reconcile.beside_kubelet import (
     resized,
     unplaced,
 )
-from agent.policy.reconcile.claim_admission import admit_beside_claims, admit_without_claims, list_device_choices
+from agent.policy.reconcile.claim_admission import (
+    admit_beside_claims,
+    admit_without_claims,
+    list_device_choices,
+    with_claimed_nodes,
+)
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import (
     are_devices_known,
     asks_for_a_place,
+    assume_unknown_gpus,
     awaited,
     awaiting,
     devices_for_admission,
+    find_unpinned_cpus,
     is_awaiting,
     requests_extended_resources,
+    with_unpinned_cpus,
 )
 from agent.policy.reconcile.handlers import AdmissionHandler, ask, in_order_of
 from agent.policy.reconcile.observation import (
@@ -192,7 +200,10 @@ class Reconciliation:
     def devices_of(self, pod: Pod) -> PodDevices | None:
         """Return the devices that affect the allocation of this pod's CPUs and memory, apart from its claims."""
         devices = devices_for_admission(pod, self.seen.devices) if self.managers.aligned else None
-        return devices if devices is not None and asks_for_a_place(self.managers, pod) else None
+        if devices is None or not asks_for_a_place(self.managers, pod):
+            return None
+        devices = with_claimed_nodes(self.managers, pod, self.seen.devices, devices)
+        return with_unpinned_cpus(devices, find_unpinned_cpus(self.state, self.seen.devices))
 
     def describe_admission(self, event: DecisionKind, pod: Pod, result: AdmissionResult) -> Decision:
         """Return a decision with the inputs that a replay of the admission needs."""
@@ -507,6 +518,7 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
     else:
         free = run.free_for(record)
         devices, *without_claims = list_device_choices(managers, pod, run.seen.devices)
+        devices = assume_unknown_gpus(managers, grants, pod, run.seen.devices) or devices
         adjusted, rejection = resize_granted(managers, free, record, devices)
         if rejection is not None and without_claims:
             second, rejection = resize_granted(managers, free, record, without_claims[0])

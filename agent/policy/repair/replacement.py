@@ -66,7 +66,7 @@ def replace_allocations(
     for uid in uids:
         lost = losses.get(uid, ())
         if lost and all(loss.cpus for loss in lost):
-            trial = replace_cpus(managers, state, {uid: union(loss.cpus for loss in lost)}, may_spread=False)
+            trial = _replace_cpus(managers, state, {uid: union(loss.cpus for loss in lost)}, devices, may_spread=False)
             if _is_aligned_without_loss(managers, state, trial, uid):
                 state = _with_record(trial, replace(trial.pods[uid], first=FirstGrant.of(trial.grants, uid)))
                 continue
@@ -83,14 +83,14 @@ def repair_allocations(managers: Managers, state: State, losses: Losses, devices
     active = [uid for uid in degraded if state.pods[uid].phase is not PodPhase.TERMINATING]
     lost = {uid: union(loss.cpus for loss in own) for uid, own in losses.items()}
     homeless = [uid for uid in active if not _can_stay(managers, state, uid, lost.get(uid, CPUSet()), devices)]
-    state = replace_cpus(managers, state, lost, may_spread=True)
+    state = _replace_cpus(managers, state, lost, devices, may_spread=True)
     # A resize that merely waits for room is left to the reconciliation, which serves the pods by priority.
     short = [uid for uid in degraded if uid in losses or state.pods[uid].degraded_reason in SHORTAGE_REASONS]
     movable = [uid for uid in active if uid in homeless or uid not in losses]
     previous = None
     while state.grants != previous:  # a pod that moves makes room for another
         previous = state.grants
-        state = _align(managers, state, active)
+        state = _align(managers, state, active, devices)
         for uid in short:
             state = _complete(managers, state, uid, devices)
         moving = []
@@ -113,14 +113,21 @@ def _can_stay(managers: Managers, state: State, uid: str, lost: CPUSet, devices:
     if needs_new_allocation(state.grants, record):
         return False
     trial = replace(state, grants=alone(managers, state.grants, uid), pods={uid: record})
-    trial = replace_cpus(managers, trial, {uid: lost}, may_spread=False)
+    trial = _replace_cpus(managers, trial, {uid: lost}, devices, may_spread=False)
     if len(trial.grants.cpu.held_by(uid)) < len(state.grants.cpu.held_by(uid)):
         return False
-    trial = _complete(managers, _align(managers, trial, [uid]), uid, devices)
+    trial = _complete(managers, _align(managers, trial, [uid], devices), uid, devices)
     return not find_differences(managers, trial.grants, trial.pods[uid])
 
 
-def _align(managers: Managers, state: State, uids: Sequence[str]) -> State:
+def _replace_cpus(
+    managers: Managers, state: State, removed: Mapping[str, CPUSet], devices: DeviceChoices, *, may_spread: bool
+) -> State:
+    own = {uid: _list_devices(state.pods[uid], devices)[0] for uid in removed if uid in state.pods}
+    return replace_cpus(managers, state, removed, own, may_spread=may_spread)
+
+
+def _align(managers: Managers, state: State, uids: Sequence[str], devices: DeviceChoices) -> State:
     """Replace the misaligned CPUs of each pod that then is aligned. The pods can exchange CPUs with each other."""
     stray = {}
     for uid in uids:
@@ -128,7 +135,7 @@ def _align(managers: Managers, state: State, uids: Sequence[str]) -> State:
             stray[uid] = cpus
 
     def attempt(before: State, group: Sequence[str]) -> tuple[State, list[str]]:
-        after = replace_cpus(managers, before, {uid: stray[uid] for uid in group}, may_spread=False)
+        after = _replace_cpus(managers, before, {uid: stray[uid] for uid in group}, devices, may_spread=False)
         return after, [uid for uid in group if _is_aligned_without_loss(managers, before, after, uid)]
 
     return _change_together(state, list(stray), attempt)

@@ -14,8 +14,10 @@ from dataclasses import dataclass, replace
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.derived import without_keys
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, ResourceRequirements
+from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import CPUState, FirstGrant, Grants, PodRecord, State, nodes_of
+from agent.policy.allocation.locality import find_followed_devices, find_gpu_nodes
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.differences import find_home, with_own_core_rule
 from agent.policy.eligibility import exclusive_requests
@@ -37,6 +39,7 @@ class _Part:
     cpus: CPUSet  # before the replacement
     home: NodeMask  # where replacements belong
     may_spread: bool  # False for an init container, which can reuse the pod's other CPUs instead
+    devices: DeviceNodes
 
     @property
     def manager(self) -> CPUManager:
@@ -47,16 +50,23 @@ class _Part:
         return cpu.entries.get(self.pod.uid, {}).get(self.name, CPUSet())
 
 
-def replace_cpus(managers: Managers, state: State, removed: Mapping[str, CPUSet], *, may_spread: bool) -> State:
+def replace_cpus(
+    managers: Managers,
+    state: State,
+    removed: Mapping[str, CPUSet],
+    devices: Mapping[str, PodDevices | None],
+    *,
+    may_spread: bool,
+) -> State:
     """Take CPUs from pods, and give them as many others as are free. A pod with whole cores exchanges whole cores.
 
-    removed: by pod UID.
+    removed, devices: by pod UID.
     may_spread: whether to use other NUMA nodes than a container's own, once every container has had its turn on those.
     """
     if (manager := managers.cpu) is None or not any(removed.values()):
         return state
     cpu = state.grants.cpu
-    parts = {uid: list(_divide(managers, state, uid)) for uid, cpus in removed.items() if cpus}
+    parts = {uid: list(_divide(managers, state, uid, devices.get(uid))) for uid, cpus in removed.items() if cpus}
     # In the working state, the parts take the place of the containers.
     entries = dict(cpu.entries)
     for uid, own in parts.items():
@@ -77,7 +87,7 @@ def replace_cpus(managers: Managers, state: State, removed: Mapping[str, CPUSet]
     return replace(state, grants=replace(state.grants, cpu=cpu))
 
 
-def _divide(managers: Managers, state: State, uid: str) -> Iterator[_Part]:
+def _divide(managers: Managers, state: State, uid: str, devices: PodDevices | None) -> Iterator[_Part]:
     grants, topology = state.grants, managers.machine.topology
     held = grants.cpu.held_by(uid)
     record = state.pods.get(uid) or PodRecord(Pod(uid, uid))
@@ -94,8 +104,11 @@ def _divide(managers: Managers, state: State, uid: str) -> Iterator[_Part]:
         home = find_home(managers, record, name) or numa_nodes_of(topology, cpus) or nodes_of(memory)
         if not home and name in record.affinities:
             home = record.affinities[name].nodes or 0
+        followed = find_followed_devices(managers, devices, "" if uid in grants.cpu.pod_entries else name)
+        if not managers.topology.name.is_strict and cpus - topology.all:  # offline CPUs have no NUMA node
+            home |= find_gpu_nodes(managers.machine, followed)
         if cpus - seen:
-            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init)
+            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init, followed)
         seen |= cpus
 
 
@@ -131,8 +144,9 @@ def _resize(work: CPUState, part: _Part, count: int, region: CPUSet) -> CPUState
     pod = Pod(part.pod.uid, part.pod.name, containers=tuple(containers), annotations={CPU_PREFERENCES: str(wanted)})
     managers = replace(as_best_effort(part.managers), memory=None)
     requests = replace(exclusive_requests(pod, managers.gates), memory={})
+    devices = PodDevices({part.name: part.devices})
     return resize_freely(
-        managers, Grants(work), FirstGrant(), requests, with_granted(pod, wanted), None, region=region
+        managers, Grants(work), FirstGrant(), requests, with_granted(pod, wanted), devices, region=region
     ).grants.cpu
 
 

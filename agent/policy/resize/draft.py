@@ -10,10 +10,12 @@ from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_of
+from agent.policy.allocation.locality import find_division, find_followed_devices, rank_numa_nodes
 from agent.policy.allocation.scopes import NO_LOCALITY, UNALIGNED
+from agent.policy.cpumanager.division import grow_divided, shrink_divided
 from agent.policy.cpumanager.growth import grow, shrink
 from agent.policy.cpumanager.isolated import peak_cpu_demand_by_pool
-from agent.policy.cpumanager.static import check_physical_cpus, cpus_of_numa_nodes
+from agent.policy.cpumanager.static import affine_cpus, check_physical_cpus, cpus_of_numa_nodes
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.managers import Managers
@@ -94,7 +96,8 @@ class ResizeDraft:
     def shrunk(self, held: CPUSet, first: CPUSet, total: int, container: str = "") -> CPUSet:
         """Shrink a cpuset to `total` CPUs, and return the result. The removed CPUs are not yet returned to the shared pool.
 
-        The CPUs that are closest to the memory and the devices are kept, and among them those of the initial allocation.
+        What remains is divided like the GPUs. Apart from that, the CPUs that are closest to the memory and the devices are
+        kept, and among them those of the initial allocation.
 
         first: the CPUs that must be kept.
         container: the container's name, or "" for the whole pod.
@@ -112,8 +115,11 @@ class ResizeDraft:
             by_distance[distance] = by_distance.get(distance, CPUSet()) | cpus_of_numa_nodes(manager, 1 << node)
         initial = (self.initial.cpus.get(container) if container else self.initial.pod_cpus) or CPUSet()
         preferred = [each for _, cpus in sorted(by_distance.items()) for each in (cpus & initial, cpus)]
-        spread = [cpus_of_numa_nodes(manager, mask) for mask in devices]
-        return shrink(manager, held, first, total, preferred=preferred, spread=spread)
+        division = find_division(self.managers, self.devices, container)
+        divided = None
+        if division is not None and division.gpus:
+            divided = shrink_divided(manager, division, held, first, total, preferred)
+        return divided or shrink(manager, held, first, total, preferred=preferred)
 
     def give_back(self, cpus: CPUSet) -> None:
         """Release `cpus` to the shared pool, except those that are still allocated to the pod or its containers."""
@@ -121,9 +127,10 @@ class ResizeDraft:
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)
 
-    def grown(self, held: CPUSet, total: int, affinity: Hint) -> CPUSet:
+    def grown(self, held: CPUSet, total: int, affinity: Hint, container: str = "") -> CPUSet:
         """Grow a cpuset to `total` CPUs, using free and reusable CPUs from the same pool (ordinary or isolated).
 
+        container: the container's name, or "" for the whole pod.
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
@@ -135,9 +142,20 @@ class ResizeDraft:
                 held |= siblings
         check_physical_cpus(self.managers.cpu, free, total - len(held), held=len(held))
         later = [each for each in self._pending_increases(held) if each.pool == pool]
-        result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity, later=later)
+        allowed = free
+        if self.managers.topology.name.is_strict and affinity.affinity:
+            allowed &= affine_cpus(self.managers.cpu, affinity.affinity)
+        result = self.grow_beside_devices(allowed, held, total, container)
+        if result is None:
+            result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity, later=later)
         self.shared -= result
         return result
+
+    def grow_beside_devices(self, free: CPUSet, held: CPUSet, total: int, container: str) -> CPUSet | None:
+        """Return the result of `grow_divided`; None if the container, or the pod (""), follows no devices."""
+        assert self.managers.cpu is not None
+        division = find_division(self.managers, self.devices, container)
+        return None if division is None else grow_divided(self.managers.cpu, division, free, held, total)
 
     def _pending_increases(self, excluded: CPUSet | None = None) -> list[CoreRequest]:
         """Return the CPUs that app containers and sidecars still need from the node, except the one with this cpuset."""
@@ -183,7 +201,8 @@ class ResizeDraft:
         if devices_of is not None:
             hints = device_hints(nodes, self.devices)
             devices = hints.containers.get(devices_of) if devices_of else hints.pod
-        merged = merge(nodes, managers.machine.distances, managers.topology, [devices, cpus, memory])
+        order = list(rank_numa_nodes(managers.machine, find_followed_devices(managers, self.devices, "")))
+        merged = merge(nodes, managers.machine.distances, managers.topology, [devices, cpus, memory], order)
         if not merged.admit:
             raise TopologyAffinityError(NO_LOCALITY)
         return merged.best

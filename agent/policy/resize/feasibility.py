@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from agent.model.accelerators import is_accelerator
 from agent.model.cpuset import node_ids, union_of
 from agent.model.device_counts import count_by_nodes
 from agent.model.pod import Pod
@@ -59,6 +60,13 @@ def find_device_affinities(managers: Managers, devices: PodDevices) -> dict[str,
 
 def assume_devices(record: PodRecord) -> PodDevices:
     """Return a device on each NUMA node of a container that has devices. The state has only their NUMA affinity."""
-    owners = {each.name for each in record.pod.containers if any("/" in name for name in each.resources.limits)}
-    nodes = {name: node_ids(each.nodes) for name, each in record.affinities.items() if name in owners and each.nodes}
-    return PodDevices({name: {"devices": tuple(1 << node for node in own)} for name, own in nodes.items()})
+    assumed = {}
+    for container in record.pod.containers:
+        limits = container.resources.limits
+        affinity = record.affinities.get(container.name)
+        if affinity is None or not affinity.nodes or not any("/" in name for name in limits):
+            continue
+        masks = tuple(1 << node for node in node_ids(affinity.nodes))
+        gpus = sum(amount.value() for name, amount in limits.items() if is_accelerator(name))
+        assumed[container.name] = {"gpus" if gpus >= len(masks) else "devices": masks}
+    return PodDevices(assumed)

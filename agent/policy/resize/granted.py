@@ -72,6 +72,10 @@ def resize_completely(
     try:
         return _resize_to(managers, grants, record, find_requests(managers, grants, record), devices)
     except PinnedResizeRefusal:
+        if devices is not None and devices.containers and managers.follows_devices:
+            # As at admission, the division of one container must not take the only room of another.
+            packing = replace(managers, config=replace(managers.config, divides_cpus=False))
+            return resize_completely(packing, grants, record, devices)
         if Obligation.RESIZE in record.obligations:
             raise
         uid, own = record.pod.uid, _own_managers(managers, grants, record)

@@ -91,7 +91,7 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
             ):
                 raise
             affinity = Hint(nodes, False)
-        draft.cpus[name] = draft.grown(held, total, affinity)
+        draft.cpus[name] = draft.grown(held, total, affinity, name)
 
 
 def _find_numa_nodes(draft: ResizeDraft) -> NodeMask:

@@ -19,6 +19,7 @@ from agent.model.derived import without_keys
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
+from agent.policy.allocation.locality import sort_by_devices
 from agent.policy.allocation.scopes import check_minimum_shared_pool
 from agent.policy.avoidance import avoid_confined_cpus
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
@@ -327,7 +328,8 @@ def _try_resize(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDra
         found = _resize_with_whole_cores(restricted, hide_other_memory(grants, wanted), new_draft)
         return replace(found, grants=finish_restricted(restricted, grants, found.grants, pod, wanted))
 
-    *first, last = restrict_managers(managers, grants, pod, wanted)
+    choices = restrict_managers(managers, grants, pod, wanted)
+    *first, last = sort_by_devices(managers, choices, new_draft(managers, grants).devices, grants.cpu.default, 0)
     for each in first:
         with suppress(Refusal, NotEnoughCPUs):
             return attempt(each)
@@ -456,7 +458,9 @@ def _scale_up_container(draft: ResizeDraft, container: Container, affinity: Hint
     name = container.name
     draft.affinities[name] = affinity
     if _additional_cpus_needed(draft, container):
-        draft.cpus[name] = draft.grown(draft.cpus.get(name, CPUSet()), _desired_cpu_count(draft, container), affinity)
+        draft.cpus[name] = draft.grown(
+            draft.cpus.get(name, CPUSet()), _desired_cpu_count(draft, container), affinity, name
+        )
     if _is_memory_increased(draft, container):
         first = draft.floor.memory.get(name, ())
         draft.memory[name] = draft.resize_blocks(draft.memory.get(name, ()), first, draft.asked.memory[name], affinity)

@@ -140,7 +140,9 @@ def _resize_container_cpusets(draft: ResizeDraft) -> None:
             slices[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name], name)
     for name, held in slices.items():
         pool = draft.pod_cpus - union(slices.values())
-        slices[name] = grow(draft.managers.cpu, pool, held, draft.asked.cpus[name] - len(held), None)
+        total = draft.asked.cpus[name]
+        divided = draft.grow_beside_devices(pool, held, total, name)
+        slices[name] = divided or grow(draft.managers.cpu, pool, held, total - len(held), None)
     draft.cpus = _assign_cpus_to_containers(draft, slices)
 
 

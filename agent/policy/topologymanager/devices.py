@@ -29,6 +29,8 @@ class DeviceHints:
     containers: Mapping[str, ProviderHints] = field(default_factory=dict)  # container -> hints for its devices
     pod: ProviderHints = None  # hints for all devices together, for scope pod
     order: tuple[int, ...] = ()  # the NUMA nodes by preference, for a pod without devices; empty for ascending IDs
+    # the input of these hints, for `agent.policy.allocation.locality`; None to allocate by the hints alone
+    source: PodDevices | None = field(default=None, compare=False)
 
 
 NO_HINTS = DeviceHints()
@@ -44,7 +46,8 @@ def device_hints(nodes: NodeMask, devices: PodDevices | None, *, last: NodeMask 
     if devices is None:
         return NO_HINTS
     if not devices.containers:
-        return DeviceHints(order=_order_away_from_devices(nodes, devices.allocatable, last))
+        order = _order_away_from_devices(nodes, devices.allocatable, last)
+        return DeviceHints(order=order, source=devices if order else None)
     containers = {
         name: hints
         for name, held in devices.containers.items()
@@ -52,7 +55,8 @@ def device_hints(nodes: NodeMask, devices: PodDevices | None, *, last: NodeMask 
     }
     return DeviceHints(
         containers,
-        _hints_by_device_resource(nodes, _merge_container_devices(devices.containers.values()), devices.allocatable),
+        _hints_by_device_resource(nodes, merge_container_devices(devices.containers.values()), devices.allocatable),
+        source=devices,
     )
 
 
@@ -87,7 +91,13 @@ def describe_devices(resource: str, masks: Sequence[NodeMask]) -> str:
     return f"{len(masks)} {resource} on NUMA node {' and '.join(map(format_list, sorted(count_by_nodes(masks))))}"
 
 
-def _merge_container_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
+def numa_nodes_of_devices(device_nodes: DeviceNodes) -> NodeMask:
+    """Return the NUMA nodes that have any of these devices."""
+    return union_of(mask for masks in device_nodes.values() for mask in count_by_nodes(masks))
+
+
+def merge_container_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
+    """Return the devices of several containers together."""
     total: dict[str, CountedDevices] = {}
     for held in containers:
         for resource, masks in held.items():

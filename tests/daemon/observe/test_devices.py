@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from agent.cli import cli
@@ -26,10 +27,13 @@ from tests.support.device_node import ALL, GPU, NODES, Node, cpus, has_exclusive
 from tests.support.ports import reserve_port
 from tests.support.state_managers import started
 from tests.support.waiting import wait_until
+from tests.systemd.document import guide_path, matches, sections
 
 
 @contextmanager
-def agent_with_kubelet(tmp_path: Path, *, wait: float = 20.0, up: bool = True, period: float = 0.2) -> Iterator[Node]:
+def agent_with_kubelet(
+    tmp_path: Path, *, wait: float = 20.0, up: bool = True, period: float = 0.2, policy: str = "single-numa-node"
+) -> Iterator[Node]:
     """Run the agent with a fake kubelet.
 
     up: whether the kubelet's PodResources socket exists.
@@ -44,7 +48,7 @@ def agent_with_kubelet(tmp_path: Path, *, wait: float = 20.0, up: bool = True, p
                 "kubelet": {"url": server.url, "periodSeconds": 0.5},
                 "apiserver": {"url": server.url},
             },
-            "topologyManagerPolicy": "single-numa-node",
+            "topologyManagerPolicy": policy,
             "podResources": {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream},
             "reports": {"kubernetes": {"nodeResourceTopology": False, "placementAnnotations": False}},
             "http": {"port": node.port},
@@ -208,3 +212,19 @@ def test_only_pods_that_may_have_devices_cause_a_request_to_the_kubelet(tmp_path
             devices.follow_pods(wanted)
             requested.append(upstream.requests - before)
     assert requested == [1, 0, 1, 0, 1, 1, 0, 1]
+
+
+def test_the_example_with_eight_gpus_prints_what_the_guide_shows(tmp_path: Path) -> None:
+    (manifest,), (shown,) = (
+        sections(guide_path("devices.md"), kind)["Pods with several GPUs"] for kind in ("yaml", "text")
+    )
+    limits = yaml.safe_load(manifest)["resources"]["limits"]
+    gpus = [device("nvidia.com/gpu", f"gpu-{index}", numa=index // 4) for index in range(8)]
+    pod = listed("server", 1, "12")
+    pod["spec"]["containers"][0]["resources"] = {"limits": limits, "requests": limits}
+    with agent_with_kubelet(tmp_path, policy="best-effort") as node:
+        node.resources.devices, node.resources.pods = gpus, [holding("server", *gpus)]
+        node.pods["server"] = pod
+        assert node.until("server", has_exclusive_cpus)["misaligned"] == ""
+        printed = CliRunner().invoke(cli, ["status", "--socket", str(tmp_path / "control.sock")]).output
+    assert matches(shown, printed), printed

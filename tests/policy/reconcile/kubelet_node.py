@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field, replace
 
+from agent.formats.stored.decision_record import decision_record, topology_record
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, NodeDevices
@@ -13,6 +15,8 @@ from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
+from agent.replay.check import Tally, check
+from agent.replay.runner import Context, answers
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import node
 from tests.support.pods import amounts
@@ -45,3 +49,11 @@ class Node:
     @property
     def cpus(self) -> CPUSet:
         return self.plan.state.grants.cpu.entries.get("a", {}).get("app", CPUSet())
+
+
+def assert_replays(here, before):
+    machine = topology_record(here.managers.machine)
+    plan = here.plan
+    record = decision_record("r", machine["id"], here.managers.config, CAPACITY, before, plan.state, plan.decisions)
+    for source, line in answers(map(json.dumps, (machine, record)), Context()):
+        assert not check(source, line, Tally(), "0.18")

@@ -8,6 +8,8 @@ It drives the agent's `StateManager`, and judges with its own arithmetic on plai
 4. A container can use the memory that it was granted.
 5. An unmarked pod has its peak request, and no more.
 6. A pod that is alone can take any size that would be admitted on its NUMA nodes.
+7. An unmarked pinned container has CPUs and memory beside each of its GPUs.
+8. Under `best-effort`, a container's new CPUs go where it has the fewest for each GPU, if there is room.
 
 Every exemption from a rule states its reason.
 """
@@ -184,7 +186,7 @@ class Life(Model):
             "one" if self.is_captured else "huge",
         ]
         shape = self.shapes.setdefault(name, random.choice(shapes))
-        gpu = f" {GPU}=1" if name in self.devices else ""
+        gpu = f" {GPU}={len(self.devices[name]['app'][GPU])}" if name in self.devices else ""
 
         def size(most, extra=""):
             return 2 * [f"cpu={self.cpus(most, fractions)} memory={random.randint(1, most) * self.unit}{extra}"]
@@ -342,7 +344,7 @@ class Life(Model):
                 self.hardware = machine(regular(count, numa=numa, smt=random.choice([1, 2])), 2 * count // numa)
                 self.nodes = list(range(numa))
                 self.devices = {
-                    name: {"app": {GPU: (min(own["app"][GPU][0], 1 << numa - 1),)}}
+                    name: {"app": {GPU: tuple(min(mask, 1 << numa - 1) for mask in own["app"][GPU])}}
                     for name, own in self.devices.items()
                 }
             self.hugepage_node = random.choice(self.nodes)
@@ -359,6 +361,9 @@ class Life(Model):
 
     def numa_nodes(self, cpus) -> set[int]:
         return {cpu.numa for cpu in self.managers.machine.topology.cpus if cpu.id in cpus}
+
+    def count_gpus(self, uid) -> Counter[int]:
+        return Counter(mask.bit_length() - 1 for mask in self.devices[uid]["app"][GPU])
 
     def whole_cores_in(self, cpus) -> set[int]:
         online = self.managers.machine.topology.cpus
@@ -546,6 +551,33 @@ class Life(Model):
             else:
                 assert self.has_cause_for_mark(uid), f"{uid} is marked without a cause"
 
+    def check_gpus_have_cpus(self) -> None:
+        if not self.policy.topology:
+            return  # the policy `none` ignores devices
+        for uid in self.devices.keys() & self.state.grants.holders:
+            unit = self.containers(uid)["app"]
+            if unit.cpus and uid not in self.agent.misaligned and not self.state.pods[uid].degraded:
+                nodes = set(self.count_gpus(uid))
+                assert nodes <= self.numa_nodes(unit.cpus), f"a GPU of {uid} has no local CPU"
+                with_memory = nodes & set(node_ids(self.managers.machine.nodes_with_memory))
+                assert not unit.blocks or with_memory <= unit.memory_nodes, f"a GPU of {uid} has no local memory"
+
+    def check_new_cpus_follow_gpus(self, before) -> None:
+        if POLICIES[self.policy.topology] != "best-effort" or not self.has_one_kind_of_room:
+            return
+        topology, cpu = self.managers.machine.topology, self.state.grants.cpu
+        roomy = self.numa_nodes(self.whole_cores_in((cpu.default & before.cpu.default) - self.config.reserved_cpus))
+        for uid in self.devices.keys() & self.state.grants.holders:
+            if self.is_pod_level(uid) or self.state.pods[uid].degraded:
+                continue  # a slice can choose only among its pod's CPUs, and lost CPUs do not count
+            cpus, gpus = self.containers(uid)["app"].cpus, self.count_gpus(uid)
+            counts = Counter(topology.by_id[own].numa for own in cpus)
+            for node in self.numa_nodes(cpus - set(before.cpu.held_by(uid))):
+                for other in roomy & gpus.keys():
+                    without_last_core = counts[node] - topology.cpus_per_core
+                    assert gpus[node], f"{uid} got remote CPUs"
+                    assert without_last_core * gpus[other] <= counts[other] * gpus[node], f"{uid} is divided unevenly"
+
     def has_cause_for_mark(self, uid) -> bool:
         # A pod stays bound to the NUMA nodes of its admission, even if the policy would now accept more.
         strictest = self.policy._replace(topology=SINGLE) if self.policy.topology else self.policy
@@ -682,7 +714,7 @@ class Life(Model):
         is_whole = self.policy.whole_cores or self.preferences[uid]
         if is_whole and any(wanted % self.managers.machine.topology.cpus_per_core for _, wanted in pairs):
             return  # whole cores cannot add up to this size
-        if uid in self.devices and not units[-1].cpus and set(node_ids(self.devices[uid]["app"][GPU][0])) != nodes:
+        if uid in self.devices and not units[-1].cpus and self.count_gpus(uid).keys() != nodes:
             return  # a container's first CPUs must be beside its device
         free = {
             cpu for cpu in self.state.grants.cpu.default - self.config.reserved_cpus if self.numa_nodes({cpu}) == nodes
@@ -695,6 +727,13 @@ class Life(Model):
             return
         if any(self.state.grants.memory.machine[node].cells.bit_count() > 1 for node in nodes):
             return  # a NUMA node in a group takes no allocation for itself alone
+        if (
+            uid in self.devices
+            and len(self.count_gpus(uid)) > 1
+            and not total.cpus
+            and self.policy.topology >= RESTRICTED
+        ):
+            return  # without CPUs, the hint of its GPUs takes part, and a policy that was tightened rejects it
         missing = {kind: size - total.sizes.get(kind, 0) for kind, size in total.wanted_bytes.items()}
         is_full = any(self.spare_bytes(nodes, kind, self.state.pods) < size for kind, size in missing.items())
         assert is_full, f"{uid} does not get free memory"
@@ -768,6 +807,20 @@ class Life(Model):
                 )
 
 
+class GPULife(Life):
+    """A kubelet's node, which starts with `best-effort`. Most pods have GPUs, on any NUMA nodes."""
+
+    def __init__(self, seed, captured=()) -> None:
+        super().__init__(seed, captured)
+        self.source, self.capacity = "kubelet", replace(self.capacity, has_kubelet=True)
+        self.config = replace(self.config, topology_policy="best-effort")
+        self.apply_rules()
+
+    def draw_gpus(self) -> tuple[int, ...]:
+        nodes = self.random.choices(self.nodes, k=self.random.choice([0, 1, 2, 4, 8]))
+        return tuple(sorted(1 << node for node in nodes))
+
+
 STEPS = {
     Life.arrive: 6,
     Life.resize: 5,
@@ -783,8 +836,8 @@ STEPS = {
 }
 
 
-def live(seed, captured, **options) -> None:
-    life = Life(seed, captured, **options)
+def live(seed, captured, kind=Life, **options) -> None:
+    life = kind(seed, captured, **options)
     print(life.label)
     for step in [Life.arrive] * 4 + life.random.choices(list(STEPS), STEPS.values(), k=24):
         print(step.__name__)
@@ -793,6 +846,9 @@ def live(seed, captured, **options) -> None:
         if life.state is state and life.managers is managers:
             continue  # already checked
         life.check_marks()
+        life.check_gpus_have_cpus()
+        if step in (Life.arrive, Life.resize):  # a repair first replaces CPUs on the NUMA nodes that the pod has
+            life.check_new_cpus_follow_gpus(state.grants)
         life.check_views()
         life.check_free_room_is_used()
         life.check_marks_disappear()

@@ -234,7 +234,7 @@ def test_device_alignment_uses_memory_nodes_when_container_has_no_exclusive_cpus
     asks = f"cpu=500m memory=1Gi {GPU}=1"
     here.reconcile(reported_devices(wait=0.0), named("a", app(asks, asks)))
     (mark,) = misaligned(here.managers, here.plan.state, reported_devices(1)).values()
-    assert mark.message.endswith("on NUMA node 1, but is allocated memory on NUMA node 0")
+    assert "on NUMA node 1, but is allocated memory on NUMA node 0" in mark.message
 
 
 @pytest.mark.parametrize(
@@ -255,7 +255,7 @@ def test_device_alignment_of_shared_container_uses_pod_level_allocation(held: Gr
     here.reconcile(reported_devices(), pod_with_device())
     state = replace(here.plan.state, grants=held, pods={"a": replace(here.plan.state.pods["a"], unplaced=None)})
     (mark,) = misaligned(here.managers, state, reported_devices(0)).values()
-    assert mark.message.endswith(f"on NUMA node 0, {where}")
+    assert f"on NUMA node 0, {where}" in mark.message
     assert misaligned(here.managers, state, reported_devices(1)) == {}
 
 
@@ -336,21 +336,23 @@ def test_nothing_is_reported_about_unknown_devices_on_a_machine_with_one_numa_no
 
 
 @pytest.mark.parametrize(
-    ("cpus", "gpus_per_node", "is_marked"),
+    ("cpus", "nics_per_node", "is_marked"),
     [
         pytest.param(8, 2, True, id="one NUMA node is large enough"),
         pytest.param(9, 2, False, id="no NUMA node has enough CPUs"),
         pytest.param(8, 1, False, id="no NUMA node has enough devices"),
     ],
 )
-def test_pod_with_devices_and_cpus_on_two_numa_nodes_is_marked_if_one_would_do(cpus, gpus_per_node, is_marked):
-    here, asks = Node(node(regular(16, numa=2), topology_policy="best-effort")), f"cpu={cpus} memory=1Gi {GPU}=2"
-    devices = NodeDevices({"a": {"app": {GPU: (0b01, 0b10)}}}, {GPU: (0b01,) * gpus_per_node + (0b10,) * gpus_per_node})
+def test_pod_with_nics_and_cpus_on_two_numa_nodes_is_marked_if_one_would_do(cpus, nics_per_node, is_marked):
+    nic = "example.com/nic"
+    here, asks = Node(node(regular(16, numa=2), topology_policy="best-effort")), f"cpu={cpus} memory=1Gi {nic}=2"
+    devices = NodeDevices({"a": {"app": {nic: (0b01, 0b10)}}}, {nic: (0b01,) * nics_per_node + (0b10,) * nics_per_node})
     other = named("other", guaranteed(2))
     here.reconcile(devices, other)
     here.reconcile(devices, other, named("a", app(asks, asks)))
     assert all(here.cpus.mask & mask for mask in here.managers.machine.topology.numa_masks.values())
-    expected = f"container app has 2 {GPU} on NUMA node 0 and 1, but is allocated CPUs on NUMA node 0-1"
+    expected = f"container app has 2 {nic} on NUMA node 0 and 1, but is allocated CPUs on NUMA node 0-1"
+    expected += " (only GPUs divide a container's CPUs: request devices of one NUMA node)"
     assert [each.message for each in misaligned(here.managers, here.plan.state, devices).values()] == [
         expected
     ] * is_marked

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.policy.reconcile.lifetime_model import live
+from tests.policy.reconcile.lifetime_model import GPULife, live
 from tests.support.machines import EVERY, UNUSUAL
 
 
@@ -34,3 +34,16 @@ def test_allocations_match_their_requests_and_policies_for_life(seeds, captured)
 def test_rare_histories_keep_the_rules(seed) -> None:
     """These seeds need the simpler init containers with which they were found."""
     live(seed, (), varies_init=False)
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(2), id="quick"),
+        pytest.param([*range(2, 20), 110], id="long", marks=pytest.mark.long),
+        pytest.param(range(20, 200), id="exhaustive", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_pods_with_several_gpus_keep_the_rules(seeds) -> None:
+    for seed in seeds:
+        live(seed, (), GPULife)

@@ -23,14 +23,20 @@ from agent.model.device_counts import (
     subtract_devices,
 )
 from agent.model.pod import ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
-from agent.model.state import State
-from agent.policy.admission.device_preferences import add_misalignment_advice
+from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
+from agent.model.state import EMPTY_STATE, State
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus
 from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.reconcile.claim_admission import admit_without_claims
-from agent.policy.reconcile.devices import describe_misalignment, requested_tokens, with_local_devices
+from agent.policy.reconcile.devices import (
+    explain_misalignment,
+    find_unpinned_cpus,
+    requested_tokens,
+    with_local_devices,
+    with_unpinned_cpus,
+)
 from agent.policy.reconcile.tokens.cpu_tokens import count_cpus, count_free_tokens
 from agent.policy.topologymanager.devices import free_device_hints
 from agent.policy.topologymanager.merge import merge
@@ -49,14 +55,16 @@ class DeviceInventory:
     kubelet_scope: str = ""
     has_tokens: bool = False  # the agent advertises CPU tokens
     leaves_room: bool = True  # pods without devices avoid the devices' NUMA nodes; False for an agent of 0.2.0
+    unpinned: UnpinnedCPUs = field(default_factory=dict)
 
     @classmethod
-    def of(cls, devices: NodeDevices) -> DeviceInventory:
+    def of(cls, devices: NodeDevices, state: State = EMPTY_STATE) -> DeviceInventory:
         """Return the inventory of the devices that a kubelet has reported."""
         allocatable = {resource: masks for resource, masks in (devices.allocatable or {}).items() if masks}
         # Claimable devices only steer pods without devices, so their number does not matter.
         allocatable |= {driver: tuple(count_by_nodes(masks)) for driver, masks in devices.claimable.items()}
         empty = cls(allocatable, allocatable, devices.kubelet_policy, devices.kubelet_scope, devices.has_tokens)
+        empty = replace(empty, unpinned=find_unpinned_cpus(state, devices))
         return empty.without([held for containers in devices.pods.values() for held in containers.values()])
 
     def without(self, assigned: Collection[DeviceNodes]) -> DeviceInventory:
@@ -134,13 +142,13 @@ def predict_admission(
     """
     if not (requests := list_device_requests(pod, inventory)):
         devices = with_local_devices({}, inventory.allocatable) if inventory.leaves_room else None
-        verdict = admit_without_claims(pod, devices, admit)
+        verdict = admit_without_claims(pod, with_unpinned_cpus(devices, inventory.unpinned), admit)
         return Prediction(verdict, verdict.devices, inventory)
     if lacking := _describe_lacking_devices(requests, inventory):
         return _rejected_by_kubelet(managers, state, pod, inventory, "UnexpectedAdmissionError", lacking)
     variants = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=is_stored)
     found = [list(islice(_kubelet_choices(managers, state, each, inventory), _MAX_CHOICES + 1)) for each in variants]
-    outcomes = [_try(managers, pod, choice, inventory, admit) for choices in found for choice in choices]
+    outcomes = [_try(managers, state, pod, choice, inventory, admit) for choices in found for choice in choices]
     if not outcomes:
         why = _describe_kubelet_rejection(managers, state, variants[0], inventory)
         return _rejected_by_kubelet(managers, state, pod, inventory, "TopologyAffinityError", why)
@@ -162,17 +170,22 @@ def predict_admission(
 
 def _try(
     managers: Managers,
+    state: State,
     pod: Pod,
     choice: Mapping[str, DeviceNodes],
     inventory: DeviceInventory,
     admit: Callable[[PodDevices | None], AdmissionResult],
 ) -> Prediction:
-    verdict = admit_without_claims(pod, with_local_devices(choice, inventory.allocatable), admit)
+    local = with_local_devices(choice, inventory.allocatable)
+    verdict = admit_without_claims(pod, with_unpinned_cpus(local, inventory.unpinned), admit)
     devices = verdict.devices
     if not verdict.admitted:
         return Prediction(verdict, devices, inventory)
-    misaligned = describe_misalignment(managers, verdict.grants, pod.uid, PodDevices(choice, inventory.allocatable))
-    misaligned = add_misalignment_advice(managers, pod, misaligned)
+    misaligned = explain_misalignment(
+        managers, verdict.grants, pod, PodDevices(choice, inventory.allocatable), state.pods
+    )
+    if counts := count_unpinned_cpus(verdict.grants, pod, choice):
+        inventory = replace(inventory, unpinned={**inventory.unpinned, pod.uid: counts})
     return Prediction(verdict, devices, inventory.without(list(choice.values())), misaligned=misaligned)
 
 

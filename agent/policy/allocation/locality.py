@@ -1,0 +1,164 @@
+"""Finds the NUMA nodes on which the CPUs and memory of a pod with devices belong.
+
+The kubelet merges hints first, and then chooses devices within the result. pinfold's devices are already fixed, so a merged hint
+that is not preferred says nothing about them: it has the lowest IDs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from agent.model.accelerators import select_accelerators
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, union, union_of
+from agent.model.device_counts import combine_devices, count_by_nodes
+from agent.model.machine import Machine
+from agent.model.podresources import DeviceNodes, PodDevices
+from agent.policy.cpumanager.assignment import take_cpus
+from agent.policy.cpumanager.division import Division
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.placement import best_memory_hint
+from agent.policy.memorymanager.static import MachineState, Request, Reusable
+from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
+from agent.policy.topologymanager.distances import numa_distances
+from agent.policy.topologymanager.options import TopologyScope
+
+
+def find_followed_devices(managers: Managers, devices: PodDevices | None, container: str) -> DeviceNodes:
+    """Return the devices that a container, or the pod (""), follows. In scope pod, one without any follows the pod's."""
+    if devices is None or not managers.follows_devices:
+        return {}
+    nodes = managers.machine.numa_mask
+    own = devices.containers.get(container, {})
+    if not container or (managers.effective_scope is TopologyScope.POD and not numa_nodes_of_devices(own) & nodes):
+        own = merge_container_devices(devices.containers.values())
+    return {name: masks for name, masks in own.items() if _prefers_a_node(masks, nodes)}
+
+
+def _prefers_a_node(masks: Sequence[NodeMask], nodes: NodeMask) -> bool:
+    return any(mask & nodes not in (0, nodes) for mask in count_by_nodes(masks))
+
+
+def find_gpu_nodes(machine: Machine, devices: DeviceNodes) -> NodeMask:
+    """Return the NUMA nodes of the accelerators among these devices."""
+    return union_of(select_accelerators(devices).counts) & machine.numa_mask
+
+
+def rank_numa_nodes(machine: Machine, devices: DeviceNodes) -> dict[int, tuple[int, ...]]:
+    """Return a key for each NUMA node, best first: those of the GPUs, those of the other devices, and then the nearest."""
+    beside = numa_nodes_of_devices(devices) & machine.numa_mask
+    if not beside:
+        return {}
+    topology = machine.topology
+    center = find_gpu_nodes(machine, devices) or beside
+    center_cpus = union_of(topology.numa_masks.get(node, 0) for node in node_ids(center))
+    sockets = union_of(mask for mask in topology.socket_masks.values() if mask & center_cpus)
+    distances = numa_distances(machine.numa_mask, machine.distances)
+    ranks: dict[int, tuple[int, ...]] = {}
+    for node in machine.numa_nodes:
+        cpus = topology.numa_masks.get(node, 0)
+        ranks[node] = (not cpus, not beside >> node & 1, distances.to_nearest(node, center), not cpus & sockets)
+    return dict(sorted(ranks.items(), key=lambda item: item[1]))
+
+
+def find_division(managers: Managers, devices: PodDevices | None, container: str) -> Division | None:
+    """Return where the CPUs of a container, or of the pod (""), belong; None if no device prefers a NUMA node."""
+    manager = managers.cpu
+    own = find_followed_devices(managers, devices, container)
+    if manager is None or not own:
+        return None
+    weights = select_accelerators(own).counts
+    if manager.options.distribute_across_numa and len(weights) < 2:  # the option spreads over NICs too
+        spanning = [masks for masks in own.values() if len(count_by_nodes(masks)) > 1]
+        weights = combine_devices([select_accelerators(own), *spanning]).counts
+    gpus: dict[CPUSet, int] = {}
+    for mask in sorted(weights, key=int.bit_count):
+        if region := cpus_of_numa_nodes(manager, mask) - union(gpus):
+            gpus[region] = weights[mask]
+    others: dict[tuple[int, ...], CPUSet] = {}
+    for node, rank in rank_numa_nodes(managers.machine, own).items():
+        if cpus := cpus_of_numa_nodes(manager, 1 << node) - union(gpus):
+            others[rank] = others.get(rank, CPUSet()) | cpus
+    return Division(gpus, tuple(others.values()))
+
+
+def find_memory_group(managers: Managers, devices: PodDevices, nodes: NodeMask) -> NodeMask:
+    """Return `nodes` with those of each divided container of the pod that overlaps them.
+
+    A NUMA node serves only one group of nodes, so a sidecar's memory on one of them would keep that container off the others.
+    """
+    machine = managers.machine
+    accepted = machine.numa_mask
+    if managers.cpu is not None:
+        accepted = numa_nodes_of(machine.topology, managers.cpu.allocatable) or 0
+    for own in devices.containers.values():
+        group = find_gpu_nodes(machine, own) & accepted
+        if group & nodes and len(select_accelerators(own).counts) > 1:
+            nodes |= group
+    return nodes
+
+
+def choose_memory_nodes(
+    memory: MachineState, request: Request, reusable: Reusable, wanted: NodeMask, order: Sequence[int]
+) -> NodeMask:
+    """Return as many of the wanted NUMA nodes as can form a group, and then others in `order` until the request fits; else 0."""
+    chosen = fitting = 0
+    for node in sorted(order, key=lambda node: not wanted >> node & 1):
+        if chosen and chosen == fitting and not wanted >> node & 1:
+            break
+        hint = best_memory_hint(memory, request, reusable, containing=chosen | 1 << node)
+        if hint is not None:
+            chosen |= 1 << node
+            fitting = hint.affinity or 0
+    return fitting
+
+
+def find_spared_cpus(manager: CPUManager, shared_pool: CPUSet, unpinned: Mapping[int, int]) -> CPUSet:
+    """Return cores of the shared pool that stand for the requests of unpinned containers; see `PodDevices.unpinned`."""
+    spared = CPUSet()
+    for node, count in unpinned.items():
+        free = (shared_pool - manager.reserved) & CPUSet(manager.topology.numa_masks.get(node, 0))
+        spared |= take_cpus(manager.topology, free, min(count, len(free)), manager.pick)
+    return manager.topology.whole_cores_of(spared) if manager.options.full_pcpus_only else spared
+
+
+def rank_by_devices(
+    managers: Managers, devices: PodDevices, shared_pool: CPUSet, nodes: NodeMask, count: int
+) -> tuple[int, int]:
+    """Return a key for equally good NUMA nodes: their distance from claimed devices, and the CPUs that unpinned pods would lack.
+
+    count: the CPUs that the pod takes from the shared pool.
+    """
+    machine = managers.machine
+    distance = lacking = 0
+    if claimed := devices.claimed_nodes & machine.numa_mask:
+        distances = numa_distances(machine.numa_mask, machine.distances)
+        distance = sum(distances.to_nearest(node, claimed) for node in node_ids(nodes))
+    if (manager := managers.cpu) is not None:
+        free = spare = 0
+        for node in node_ids(nodes):
+            size = len((shared_pool - manager.reserved) & cpus_of_numa_nodes(manager, 1 << node))
+            free += size
+            spare += max(size - devices.unpinned.get(node, 0), 0)
+        lacking = min(count, free) - min(count, spare)
+    return distance, lacking
+
+
+def sort_by_devices(
+    managers: Managers, choices: Sequence[Managers], devices: PodDevices | None, shared_pool: CPUSet, count: int
+) -> list[Managers]:
+    """Sort the results of `restrict_managers`, so that the L3 cache or NUMA node beside most of the pod's GPUs is first."""
+    if devices is None or not managers.follows_devices or len(choices) < 2:
+        return list(choices)
+    own = find_followed_devices(managers, devices, "")
+    ranks = rank_numa_nodes(managers.machine, own)
+    gpus = select_accelerators(own).counts
+
+    def rank(choice: Managers) -> tuple[int, tuple[int, ...], tuple[int, int]]:
+        assert choice.cpu is not None
+        nodes = numa_nodes_of(choice.cpu.topology, choice.cpu.allocatable) or 0
+        local_gpus = sum(number for mask, number in gpus.items() if mask & nodes)
+        nearest = min((ranks.get(node, ()) for node in node_ids(nodes)), default=())
+        return -local_gpus, nearest, rank_by_devices(managers, devices, shared_pool, nodes, count)
+
+    return sorted(choices, key=rank)

@@ -1,0 +1,276 @@
+"""Pods with several GPUs, unpinned pods with GPUs, and the preference one-numa-node."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from agent.display.explanation import explain_each
+from agent.model.accelerators import is_accelerator
+from agent.model.cpuset import CPUSet
+from agent.model.pod import CPU_PREFERENCES
+from agent.model.podresources import NodeDevices, PodDevices
+from agent.model.resource_claims import ClaimedDevice, PodClaims
+from agent.model.state import State, nodes_of
+from agent.policy.allocation.scopes import admit
+from agent.policy.grants import fresh
+from agent.policy.managers import policy_in_force, start
+from agent.policy.reconcile.claim_admission import list_device_choices
+from agent.policy.repair.apply import plan_repair
+from agent.policy.repair.plan import Change
+from agent.policy.topologymanager.devices import device_hints
+from tests.policy.cpu_machines import regular
+from tests.policy.reconcile.kubelet_node import GPU, Node, assert_replays
+from tests.policy.resizing import EXCLUSIVE, capacity
+from tests.support.claims import DRIVER
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed, init, sidecar, sized
+from tests.support.states import EPOCH
+
+NIC = "example.com/nic"
+EIGHT = [0, 0, 0, 0, 1, 1, 1, 1]
+TWO_NODES = regular(192, sockets=2, numa=2, smt=2)
+EIGHT_NODES = regular(256, sockets=2, numa=8, smt=2)
+SMALL = "cpu=2 memory=1Gi"
+
+
+class Server:
+    """A node on which a device plugin, or claims, provide the GPUs. Its first core is reserved."""
+
+    def __init__(self, topology=TWO_NODES, policy="best-effort", *, claims=False, **config):
+        reserved = str(topology.whole_cores_of(CPUSet.of([0])))
+        self.node = Node(node(topology, reserved, topology_policy=policy, feature_gates=EXCLUSIVE, **config))
+        every = tuple(1 << numa for numa in topology.numa_masks)
+        self.devices = NodeDevices({}, {GPU: tuple(sorted(4 * every)), NIC: every}, claims={})
+        self.has_claims, self.pods = claims, {}
+
+    def put(self, name, cpus, gpus=(), nics=(), *, prefer="", others=(), resources=None):
+        """Create or resize a pod, and return its CPUs by NUMA node."""
+        own = {NIC: tuple(1 << numa for numa in nics)} if nics else {}
+        if gpus and self.has_claims:
+            claimed = (ClaimedDevice(DRIVER, str(index), numa, ("app",)) for index, numa in enumerate(gpus))
+            self.devices.claims[name] = PodClaims(tuple(claimed))
+        elif gpus:
+            own[GPU] = tuple(1 << numa for numa in gpus)
+        if own:
+            self.devices.pods[name] = {"app": own}
+        is_new, before = name not in self.pods, self.state
+        pod = named(name, *others, guaranteed(str(cpus)), resources=resources)
+        self.pods[name] = replace(pod, annotations={CPU_PREFERENCES: prefer} if prefer else {})
+        self.node.reconcile(self.devices, *self.pods.values())
+        if is_new:
+            assert_replays(self.node, before)
+        return self.split(self.state.grants, name)
+
+    def delete(self, name):
+        del self.pods[name]
+        self.node.reconcile(self.devices, *self.pods.values())
+
+    @property
+    def state(self):
+        return self.node.plan.state
+
+    def split(self, grants, name):
+        cpus = grants.cpu.entries.get(name, {}).get("app", CPUSet()).mask
+        masks = self.node.managers.machine.topology.numa_masks
+        return {numa: (cpus & mask).bit_count() for numa, mask in masks.items() if cpus & mask}
+
+    def memory_nodes(self, name):
+        return set(CPUSet(nodes_of(self.state.grants.memory.entries[name]["app"])))
+
+    def mark(self, name):
+        marks = self.node.plan.misaligned
+        return marks[name].message if name in marks else ""
+
+
+@pytest.mark.parametrize("claims", [False, True])
+@pytest.mark.parametrize(
+    ("topology", "gpus", "cpus", "expected"),
+    [
+        (TWO_NODES, EIGHT, 40, {0: 20, 1: 20}),
+        (TWO_NODES, EIGHT, 100, {0: 50, 1: 50}),
+        (TWO_NODES, EIGHT, 10, {0: 6, 1: 4}),
+        (TWO_NODES, EIGHT, 190, {0: 94, 1: 96}),
+        (TWO_NODES, [0, 1, 1, 1], 16, {0: 4, 1: 12}),
+        (EIGHT_NODES, [5, 5, 7, 7], 20, {5: 10, 7: 10}),
+        (EIGHT_NODES, [5], 40, {4: 8, 5: 32}),
+    ],
+)
+def test_cpus_are_divided_like_the_gpus_and_then_taken_from_the_nearest_nodes(topology, gpus, cpus, expected, claims):
+    server = Server(topology, claims=claims, memory_policy="Static")
+    assert server.put("a", cpus, gpus) == expected
+    assert (server.memory_nodes("a"), server.mark("a")) == (set(expected), "")
+    assert topology.whole_cores_of(server.node.cpus) == server.node.cpus
+
+
+@pytest.mark.parametrize("claims", [False, True])
+def test_the_last_free_cpus_beside_a_gpu_are_used(claims):
+    server = Server(claims=claims)
+    server.put("other", 92, [1])
+    assert server.put("a", 10, [1]) == {0: 6, 1: 4}
+
+
+def test_a_strict_policy_keeps_a_pod_beside_some_of_its_claimed_gpus():
+    server = Server(EIGHT_NODES, "single-numa-node", claims=True)
+    assert server.put("a", 20, [1, 3]) == {3: 20}
+    assert "use best-effort" in server.mark("a")
+
+
+@pytest.mark.parametrize(("gpus", "nics", "numa"), [([], [0, 1], 0), ([1], [0], 1), ([0], [1], 0), ([1], [0, 1], 1)])
+def test_nics_do_not_divide_a_container(gpus, nics, numa):
+    server = Server()
+    assert [server.put("a", cpus, gpus, nics) for cpus in (8, 16, 4)] == [{numa: 8}, {numa: 16}, {numa: 4}]
+    assert "only GPUs divide" in server.mark("a")
+
+
+@pytest.mark.parametrize("options", [{}, {"distribute-cpus-across-numa": "true"}, {"full-pcpus-only": "true"}])
+@pytest.mark.parametrize(("scope", "claims"), [("container", False), ("pod", True)])
+def test_a_resize_keeps_the_division(options, scope, claims):
+    server = Server(cpu_options=options, topology_scope=scope, claims=claims)
+    for cpus in (128, 64, 32, 64, 4):
+        before = server.node.cpus
+        assert server.put("a", cpus, EIGHT) == {0: cpus // 2, 1: cpus // 2}
+        assert before <= server.node.cpus or server.node.cpus <= before
+
+
+@pytest.mark.parametrize("claims", [False, True])
+def test_a_resize_keeps_the_division_before_a_restarted_agent_knows_the_devices(claims):
+    server = Server(claims=claims)
+    server.put("a", 64, [0, 1, 1, 1])
+    size = "cpu=32 memory=1Gi" + ("" if claims else f" {GPU}=4")
+    unknown = NodeDevices(claims={"a": PodClaims(unknown="not read yet")} if claims else {})
+    server.node.reconcile(unknown, named("a", app(size, size)))
+    assert server.split(server.state.grants, "a") == {0: 8, 1: 24}
+
+
+def test_a_pod_level_allocation_and_its_slice_are_divided():
+    server = Server(topology_scope="pod")
+    for cpus in (40, 80, 20):
+        total = f"cpu={cpus + 4} memory=4Gi"
+        split = server.put("a", cpus, EIGHT, others=[app(name="log")], resources=sized(total, total))
+        assert split == {0: cpus // 2, 1: cpus // 2}
+
+
+def test_a_repair_keeps_the_division():
+    server = Server()
+    server.put("a", 40, EIGHT)
+    old = server.node.managers
+    lost = TWO_NODES.whole_cores_of(CPUSet.parse("0-1,48-53"))
+    managers = start(old.machine, replace(old.config, reserved_cpus=lost))
+    choices = {"a": list_device_choices(managers, server.pods["a"], server.devices)}
+    change = Change(policy_in_force(old, old.config), policy_in_force(managers, managers.config))
+    repaired = plan_repair(managers, server.state.grants, server.state.pods, change, choices).whole
+    assert (server.split(repaired, "a"), repaired.cpu.held & lost) == ({0: 20, 1: 20}, CPUSet())
+
+
+def test_a_pod_that_0_6_0_has_packed_replays_and_stays():
+    server = Server(divides_cpus=False)
+    assert server.put("a", 40, EIGHT) == {0: 40}
+    server.node.managers = Server().node.managers
+    assert server.put("a", 40, EIGHT) == {0: 40}
+    assert server.put("a", 60, EIGHT) == {0: 40, 1: 20}
+
+
+@pytest.mark.parametrize("scope", ["container", "pod"])
+@pytest.mark.parametrize("kind", [init, sidecar])
+def test_the_memory_of_an_earlier_container_does_not_prevent_the_division(kind, scope):
+    server = Server(memory_policy="Static", topology_scope=scope)
+    assert server.put("a", 40, EIGHT, others=[kind(SMALL, SMALL)]) == {0: 20, 1: 20}
+    assert (server.memory_nodes("a"), server.mark("a")) == ({0, 1}, "")
+
+
+def test_the_mark_names_the_pod_whose_memory_is_in_the_way_and_its_advice_works():
+    server = Server(memory_policy="Static")
+    server.put("logs", "100m")
+    assert server.put("a", 40, EIGHT) == {0: 20, 1: 20}
+    assert "default/logs" in server.mark("a")
+    assert "recreate" not in server.mark("a")
+    server.delete("logs")
+    assert "recreate" in server.mark("a")
+    server.delete("a")
+    server.put("b", 40, EIGHT)
+    server.put("later", "100m")
+    assert (server.memory_nodes("b"), server.mark("b"), server.state.pods["later"].unplaced) == ({0, 1}, "", None)
+
+
+def test_a_pod_with_too_few_cores_is_told_how_many_it_needs():
+    server = Server(EIGHT_NODES, memory_policy="Static")
+    server.put("a", 4, [1, 3, 5, 7])
+    assert "at least 8 CPUs" in server.mark("a")
+    server.put("a", 8)
+    assert server.mark("a") == ""
+
+
+def test_explain_warns_of_memory_on_a_numa_node_without_cpus():
+    plain = node(regular(8), memory_gib=8, memory_policy="Static")
+    memory = {**plain.machine.numa_memory, 1: {"memory": 64 * GIB}}
+    managers = start(replace(plain.machine, numa_memory=memory), plain.config)
+    pods = [named("small", guaranteed("1", "1Gi")), named("large", guaranteed("1", "20Gi"))]
+    results = explain_each(managers, capacity("cpu=8 memory=70Gi"), State(EPOCH, grants=fresh(managers)), pods)
+    assert ["NUMA node 1, which has no CPUs" in result.text for result in results] == [False, True]
+
+
+@pytest.mark.parametrize(("claims", "prefer"), [(False, ""), (True, ""), (False, "one-numa-node")])
+def test_pinned_pods_leave_room_beside_the_gpu_of_an_unpinned_pod(claims, prefer):
+    server = Server(claims=claims)
+    server.put("server", "9500m", [1])
+    server.put("first", 64)
+    assert server.put("second", 32, prefer=prefer) == {0: 32}
+    server.put("third", 60)
+    assert server.mark("server") == ""
+    assert server.put("last", 32) == {1: 32}
+    assert "no CPU left" in server.mark("server")
+    server.delete("last")
+    assert server.mark("server") == ""
+
+
+def test_a_pod_on_two_numa_nodes_leaves_room_beside_the_gpu_of_an_unpinned_pod():
+    server = Server()
+    server.put("server", "9500m", [1])
+    assert server.put("large", 150)[1] <= 86
+
+
+@pytest.mark.parametrize("policy", ["none", "best-effort", "restricted"])
+def test_one_numa_node_is_met_or_the_pod_waits(policy):
+    server = Server(policy=policy)
+    splits = [server.put(name, 60, prefer="one-numa-node") for name in "abc"]
+    assert splits == [{0: 60}, {1: 60}, {}]
+    assert "requires CPUs on one NUMA node" in server.state.pods["c"].unplaced.message
+    assert server.put("a", 100, prefer="one-numa-node") == {0: 60}
+
+
+def test_one_numa_node_packs_a_pod_beside_most_of_its_gpus():
+    server = Server(EIGHT_NODES, memory_policy="Static")
+    assert server.put("a", 20, [5, 7, 7], prefer="one-numa-node") == {7: 20}
+    assert server.memory_nodes("a") == {7}
+    assert "remove the preference one-numa-node" in server.mark("a")
+
+
+@pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
+def test_the_division_rejects_no_pod_and_a_strict_policy_admits_no_other(policy):
+    random = Random(policy)
+    for scope in ("container", "pod") * 5:
+        managers = node(
+            regular(32, numa=4, smt=2), topology_policy=policy, topology_scope=scope, memory_policy="Static"
+        )
+        packing, grants = replace(managers, config=replace(managers.config, divides_cpus=False)), fresh(managers)
+        for uid in "abcde":
+            pod = named(uid, guaranteed(random.randint(1, 12)), guaranteed(random.randint(1, 6), name="other"))
+            gpus = tuple(sorted(random.sample([1, 2, 4, 8], random.randint(1, 2))))
+            hints = device_hints(0b1111, PodDevices({"app": {GPU: gpus}}, unpinned={random.randrange(4): 6}))
+            new, old = admit(managers, grants, pod, hints), admit(packing, grants, pod, hints)
+            assert (new.admitted, new.message) == (old.admitted, old.message) or (
+                new.admitted and policy == "best-effort"
+            )
+            grants = new.grants
+
+
+def test_accelerators_are_recognized_by_their_names():
+    accelerators = """nvidia.com/gpu nvidia.com/gpu.shared nvidia.com/mig-1g.10gb nvidia.com/GH100_H100_SXM5 gpu.nvidia.com
+        amd.com/gpu amd.com/cpx_nps4 gpu.intel.com/i915 habana.ai/gaudi google.com/tpu aws.amazon.com/neuroncore
+        huawei.com/Ascend910 cambricon.com/mlu370 example.net/gpu"""
+    others = """nvidia.com/hostdev nvidia.com/mlnxnics nvidia.com/gpu0_rail rdma/gpu0 intel.com/sriov_netdevice dra.net
+        vpc.amazonaws.com/efa compute-domain.nvidia.com example.com/input example.com/output"""
+    assert [name for name in f"{accelerators} {others}".split() if is_accelerator(name)] == accelerators.split()

@@ -9,7 +9,7 @@ import yaml
 
 from agent.cli import main
 from agent.display.interference import render_finding
-from agent.display.table import POD_MARKS
+from agent.display.page.parts import PAGE_MARKS
 from agent.formats.results.interference import encode_measurement
 from agent.model.cpuset import CPUSet
 from agent.policy.cgroups.interference import InterferenceMeasures, InterferenceReading
@@ -35,6 +35,8 @@ def test_interference_page_shows_how_a_measurement_is_printed() -> None:
 @pytest.mark.parametrize(
     ("page", "module", "words"),
     [
+        ("concepts/interference.md", "policy/interference_causes.py", "of a CPU on"),
+        ("concepts/interference.md", "policy/interference_causes.py", "enable enforcement.hostIsolation"),
         ("guides/troubleshooting.md", "policy/reconcile/holding.py", "waiting for exclusive CPUs"),
         ("guides/troubleshooting.md", "policy/pods/pin_health.py", "most recently below its limit"),
     ],
@@ -47,7 +49,7 @@ def test_quoted_message_follows_the_template_in_the_source(page: str, module: st
 
 def test_table_of_marks_has_every_mark() -> None:
     table = TROUBLESHOOTING.read_text(encoding="utf-8").partition("\n## Marks\n")[2].partition("\n## ")[0]
-    assert [mark for mark in POD_MARKS.values() if f"\n| `{mark}` |" not in table] == []
+    assert [mark for mark in PAGE_MARKS.values() if f"\n| `{mark}` |" not in table] == []
 
 
 def test_values_for_two_sockets_match_the_kubelet_and_pin_memory(

@@ -8,6 +8,9 @@ on:
 permissions:
   contents: read
 
+env:
+  REGISTRY_HOST: ${{ vars.REGISTRY_HOST }} # that of GitHub's container registry
+
 jobs:
   build:
     name: ${{ matrix.architecture }}
@@ -27,9 +30,9 @@ jobs:
       - uses: azure/setup-helm@v4
         with: {version: v4.2.0}
       - run: sudo apt-get -qq update && sudo apt-get -qq install -y buildah debhelper python3-venv
-      - run: echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY,,}" >> "$GITHUB_ENV"
+      - run: echo "REGISTRY=${REGISTRY_HOST:?set this variable of the repository}/${GITHUB_REPOSITORY,,}" >> "$GITHUB_ENV"
       - run: make release GIT_TAG="$GITHUB_REF_NAME"
-      - run: buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$GH_TOKEN"
+      - run: buildah login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY_HOST" <<< "$GH_TOKEN"
         env:
           GH_TOKEN: ${{ github.token }}
       - run: make push-image
@@ -53,7 +56,7 @@ jobs:
         with: {name: arm64, path: dist}
       - uses: actions/download-artifact@v4
         with: {name: amd64, path: dist}
-      - run: buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$GH_TOKEN"
-      - run: helm registry login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$GH_TOKEN"
-      - run: make checksums push-index push-chart REGISTRY="ghcr.io/${GITHUB_REPOSITORY,,}"
+      - run: buildah login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY_HOST" <<< "$GH_TOKEN"
+      - run: helm registry login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY_HOST" <<< "$GH_TOKEN"
+      - run: make checksums push-index push-chart REGISTRY="$REGISTRY_HOST/${GITHUB_REPOSITORY,,}"
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes "CHANGELOG.md lists the changes and the upgrade steps." dist/*

@@ -64,12 +64,11 @@ class SystemdNode(Node):
         pods = self.daemon.call("status", {"cached": True})["pods"]
         return [pod["name"] for pod in pods for entry in pod["containers"] if entry["enforcement"] != "applied"]
 
-    @contextmanager
-    def running(self, *, inherits=True, has_systemd=True, **options):
+    def build_enforcement(self, *, inherits=True, has_systemd=True):
         groups = KubeletCgroups(self.hierarchy)
         units = UnitWriter(self.hierarchy, self.systemd.bus, files=self.kernel) if has_systemd else None
         persist = units and units.persist_as_properties
-        self.enforcement = Enforcement(
+        return Enforcement(
             enforcer=CgroupEnforcer(units or self.hierarchy, groups.find, time.monotonic, on_converged=persist),
             hierarchy=self.hierarchy,
             files=self.files,
@@ -77,6 +76,10 @@ class SystemdNode(Node):
             units=units,
             inheritance=Inheritance(self.hierarchy, groups, units) if inherits else None,
         )
+
+    @contextmanager
+    def running(self, *, inherits=True, has_systemd=True, **options):
+        self.enforcement = self.build_enforcement(inherits=inherits, has_systemd=has_systemd)
         with (
             self.systemd.manager.listening(),
             self.agent(enforcement=self.enforcement, resync_seconds=3600.0, **options),

@@ -46,11 +46,6 @@ def is_runtime_scope(group: PurePosixPath) -> bool:
     return group.suffix == ".scope" and unit_of(group) is not None and parse_cgroup(group) is not None
 
 
-def _is_pod_slice(group: PurePosixPath) -> bool:
-    parsed = parse_cgroup(group)
-    return group.suffix == ".slice" and parsed is not None and bool(parsed.uid)
-
-
 class UnitWriter:
     """Writes cgroup settings, and stores them for systemd.
 
@@ -147,8 +142,8 @@ class UnitWriter:
                 continue
             if is_runtime_scope(group):
                 self._store(group, exact, self._write_drop_ins)
-            elif unit_of(group) and stored.overlaid(whole_percents(exact)) != stored and not self._is_migrating():
-                self._store(group, whole_percents(exact), self._set_properties)
+            elif unit_of(group) and stored.overlaid(whole_percents(exact)) != stored:
+                self._persist_slice(group, whole_percents(exact))
         here = settings.keys() | self._fresh
         self._fresh.clear()
         self._stored = {group: stored for group, stored in self._stored.items() if group in here}
@@ -202,12 +197,25 @@ class UnitWriter:
             if (error := next(iter(errors.values()), None)) is not None
         )
 
+    def _can_load_later(self, group: PurePosixPath) -> bool:
+        """Return whether this is the slice of a kubelet's pod, for which drop-ins work."""
+        parsed = parse_cgroup(group)
+        if group.suffix != ".slice" or parsed is None or not parsed.uid:
+            return False
+        return group not in self._not_persisted and self._drop_ins.is_transient(group.name)
+
+    def _persist_slice(self, group: PurePosixPath, settings: Settings) -> None:
+        if self._can_load_later(group):  # the quota need not be loaded, because the kubelet sets it in a resize
+            self._store(group, settings, self._write_drop_ins)
+            if settings.cpus:
+                self._unloaded[group] = settings.cpus
+        if not self._can_load_later(group) and not self._is_migrating():
+            self._store(group, settings, self._set_properties)
+
     def _write_pod_cpus(self, group: PurePosixPath, settings: Settings) -> bool:
         """Write the CPUs of a pod's slice without calling systemd. Return False if this write needs systemd."""
         cpus = settings.cpus
-        if not cpus or settings != Settings(cpus, inherits=settings.inherits) or not _is_pod_slice(group):
-            return False
-        if group in self._not_persisted or not self._drop_ins.is_transient(group.name):
+        if not cpus or settings != Settings(cpus, inherits=settings.inherits) or not self._can_load_later(group):
             return False
         self._unloaded[group] = cpus
         try:

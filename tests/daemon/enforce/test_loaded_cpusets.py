@@ -61,6 +61,17 @@ def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):
         assert list_misplaced(node) == []
 
 
+def test_restarted_agent_does_not_call_systemd_for_every_pod(node):
+    with node.running():
+        pin_pod(node)
+        target = node.manager.snapshot.enforcement_target
+    enforcement = node.build_enforcement()
+    node.systemd.manager.calls.clear()
+    with node.systemd.manager.listening():
+        enforcement.apply(target)
+    assert len(node.systemd.asked) == 2 + CALLS_PER_PASS  # with the QoS slices
+
+
 def test_resize_after_the_agent_has_stopped_reverts_nothing(node):
     with node.running():
         pin_pod(node)

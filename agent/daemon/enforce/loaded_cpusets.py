@@ -58,19 +58,13 @@ class LoadedCpusets:
     def load_some(self, paths: Mapping[CgroupKey, PurePosixPath], *, is_idle: bool) -> None:
         """Load the urgent cpusets. After a periodic pass that had nothing to write (`is_idle`), also load the oldest others."""
         unloaded = self._units.unloaded
-        groups: list[PurePosixPath] = []
-        for uid in sorted(self._urgent):
-            group = paths.get(PodCgroup(uid))
-            if group is None:  # the kubelet has not created it yet
-                continue
-            if group in unloaded:
-                if len(groups) == CALLS_PER_PASS:
-                    continue
-                groups.append(group)
-            self._urgent.remove(uid)
+        # A pod stays urgent until the kubelet has created its slice, and that is loaded.
+        urgent = {uid: paths[PodCgroup(uid)] for uid in sorted(self._urgent) if PodCgroup(uid) in paths}
+        groups = [group for group in urgent.values() if group in unloaded]
         if is_idle:
             groups += unloaded
         self._units.load_cpusets(groups[:CALLS_PER_PASS])
+        self._urgent -= {uid for uid, group in urgent.items() if group not in self._units.unloaded}
 
     def load_all(self) -> None:
         """Load every cpuset, because no later pass will repair what a resize reverts."""

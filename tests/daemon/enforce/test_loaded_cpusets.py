@@ -105,6 +105,20 @@ def test_cpuset_that_a_resize_reverts_is_attributed_to_the_kubelet(node):
         assert drift.endswith("cpus was changed by kubelet")
 
 
+def test_resized_pod_is_loaded_by_the_first_pass_after_a_migration_of_memory(node, monkeypatch):
+    with node.running():
+        pin_pod(node)
+        with monkeypatch.context() as patch:
+            patch.setattr(node.enforcement.units, "_is_migrating", lambda: True)
+            node.list_pod("fraction0", app="0.2")
+            iterate(node)
+            iterate(node)  # completes the resize
+        node.start_pod("next", BURSTABLE)
+        iterate(node)
+        update_slices(node, "fraction0")
+        assert list_misplaced(node) == []
+
+
 def test_ended_pod_is_not_loaded_and_leaves_no_drop_in(node):
     unit = slice_of(node, "fraction0").name
     with node.running():

@@ -70,6 +70,11 @@ class BoundedCalls:
         with self._lock:
             return list(self._calls)
 
+    def late_call_names(self) -> list[str]:
+        """Return the names of the calls in progress whose callers have stopped waiting."""
+        with self._lock:
+            return [name for name, call in self._calls.items() if call.late]
+
     def run(self, name: str, function: Callable[[], _T]) -> _T:
         """Call `function` in a background thread and return its result.
 

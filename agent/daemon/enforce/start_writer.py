@@ -7,6 +7,7 @@ uninstall. The loop checks the pod afterward. It also writes the pod's own cgrou
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
@@ -15,7 +16,7 @@ from agent.daemon.enforce.narrowing import NarrowingPass
 from agent.daemon.enforce.progress import Applied
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.enforcer import CgroupSnapshot
-from agent.node.cgroups.errors import CgroupError
+from agent.node.cgroups.errors import CgroupError, CpusetLockedError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups, find_container_cgroups
 from agent.node.cgroups.units import UnitWriter
@@ -41,6 +42,10 @@ class StartWriter:
     kubelet: KubeletCgroups
     units: UnitWriter | None
     root: Path  # contains sys/
+
+    def read_pod_cpus(self, uid: str) -> CPUSet:
+        """Return the CPUs that a pod's cgroup allows its containers now."""
+        return self.hierarchy.observe(self.kubelet.locate_pod(uid), Settings()).effective
 
     def plan(self, target: EnforcementTarget, applied: Applied, added: AddedCPUs, key: ContainerCgroup) -> StartPlan:
         """Read the cgroups of a container and its pod, and return what the saved state requires before the start."""
@@ -71,22 +76,22 @@ class StartWriter:
             if pod.cpus and not own <= pod.cpus:
                 writes.append((pod_group, Settings(pod.cpus | own)))
             cpus &= available | own
-        elif wanted.mems and cpus and not pod.cpus and self.hierarchy.children_block_parents():
-            writes.append((pod_group, Settings(pod.effective)))  # see CpusetLockedError
         if wanted.cpus and not cpus:
             raise CgroupError(str(key), f"its pod's cgroup has none of the CPUs {wanted.cpus}")
         for group in groups:
             missing = lacking(observed[group], replace(wanted, cpus=cpus or None))
             if missing:
                 writes.append((group, missing))
+        if writes and wanted.mems and cpus and not pod.cpus and self.hierarchy.children_block_parents():
+            writes.insert(0, (pod_group, Settings(pod.effective)))  # see CpusetLockedError
         return StartPlan(writes, is_last_resort=is_confined or bool(interim))
 
     def write(self, plan: StartPlan) -> None:
         """Perform the writes, and read them back. This can block in the kernel."""
+        write = self.hierarchy.write if self.units is None else self.units.write_directly
         for group, settings in plan.writes:
-            if self.units is not None:
-                self.units.store_for_new_scope(group, settings)
-            self.hierarchy.write(group, settings)
+            with suppress(CpusetLockedError):  # such a pod has no cpuset, so it does not confine the container
+                write(group, settings)
         group, settings = plan.writes[-1]
         if lacking(self.hierarchy.observe(group, settings), settings):
             raise CgroupError(str(group), "the cgroup does not have the value that was written")

@@ -9,6 +9,7 @@ The files have the names that `systemctl set-property` uses, so the last writer 
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -40,6 +41,7 @@ class DropIns:
         self._directory = root / TRANSIENT_UNITS
         self._units: set[str] = set()  # the units that may have files of pinfold
         self._is_listed = False  # whether `_units` includes those of previous agent processes
+        self._store_lock = threading.Lock()  # the start gate and the loop would use the same temporary file
 
     def is_transient(self, unit: str) -> bool:
         """Return whether the unit runs, and systemd stores its properties in this directory."""
@@ -59,7 +61,8 @@ class DropIns:
             directory.mkdir(0o755, exist_ok=True)
             for name, lines in assignments.items():
                 content = f"{_HEADER}{section}\n{lines}\n".encode()
-                replace_file(FileOps(), directory / f"50-{name}.conf", content, 0o644, sync=False)
+                with self._store_lock:
+                    replace_file(FileOps(), directory / f"50-{name}.conf", content, 0o644, sync=False)
         except OSError as error:
             if self.is_transient(unit):
                 raise DropInError(directory, f"cannot write a drop-in: {error.strerror}") from error

@@ -93,12 +93,18 @@ class TimeLimitedCgroupFiles:
         self.children = files.children
 
     def is_migrating_memory(self) -> bool:
-        """Return whether a `cpuset.mems` write is in progress, during which the kernel may be migrating pages."""
+        """Return whether a `cpuset.mems` write continues in the background, as it does while the kernel migrates pages.
+
+        The start gate's short write for a new container does not count.
+        """
+        return any(name.endswith(_MEMS) for name in self._calls.late_call_names())
+
+    def _is_writing_memory_nodes(self) -> bool:
         return any(name.endswith(_MEMS) for name in self._calls.running_call_names())
 
     def write(self, path: str, text: str) -> None:
         call = self._calls.start_call(path, partial(self._files.write, path, text))
-        if path.endswith(_MEMS) or (path.endswith(_CPUS) and self.is_migrating_memory()):
+        if path.endswith(_MEMS) or (path.endswith(_CPUS) and self._is_writing_memory_nodes()):
             self._calls.wait_for_effect(call, partial(self._is_value_effective, path, text))
         else:
             self._calls.wait(call)

@@ -12,6 +12,7 @@ If a setting cannot be stored, it is still written directly. A daemon-reload wou
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -74,6 +75,7 @@ class UnitWriter:
         self._not_persisted: dict[PurePosixPath, CgroupError] = {}
         self._reset: dict[PurePosixPath, CgroupError] = {}  # the containers that only systemd could write
         self._unloaded: dict[PurePosixPath, CPUSet] = {}
+        self._direct_writes: deque[tuple[PurePosixPath, Settings]] = deque()  # appended by the start gate's thread
 
     @property
     def unloaded(self) -> Collection[PurePosixPath]:
@@ -81,6 +83,7 @@ class UnitWriter:
         return self._unloaded.keys()
 
     def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
+        self._store_direct_writes()
         try:
             return self._hierarchy.observe(group, settings_to_read)
         except NoControllerError:
@@ -97,6 +100,7 @@ class UnitWriter:
 
         Raises CgroupError if the cgroup cannot be written, and ValueError for an empty cpuset.
         """
+        self._store_direct_writes()
         if not is_runtime_scope(group):
             if not self._write_pod_cpus(group, settings):
                 self._write_through_systemd(group, settings)
@@ -125,11 +129,17 @@ class UnitWriter:
                 if group in self._not_persisted:
                     return
 
-    def store_for_new_scope(self, group: PurePosixPath, settings: Settings) -> None:
-        """Write only the drop-ins, if this is a container's scope. Unlike the other methods, any thread may call this one."""
+    def write_directly(self, group: PurePosixPath, settings: Settings) -> None:
+        """Write a new container's cgroup, or the CPUs of its pod, without calling systemd. Raises CgroupError.
+
+        Unlike the other methods, any thread may call this one.
+        """
         if is_runtime_scope(group):
-            with suppress(DropInError):  # `persist_as_properties` tries again, and reports the error
+            with suppress(DropInError):  # `_store_direct_writes` tries again, and reports the error
                 self._write_drop_ins(group, settings)
+        self._hierarchy.write(group, settings)
+        if self._drop_ins.is_transient(group.name):
+            self._direct_writes.append((group, settings))
 
     def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Store the current settings of these cgroups for systemd, unless they are already stored."""
@@ -211,6 +221,14 @@ class UnitWriter:
                 self._unloaded[group] = settings.cpus
         if not self._can_load_later(group) and not self._is_migrating():
             self._store(group, settings, self._set_properties)
+
+    def _store_direct_writes(self) -> None:
+        """Take over the results of `write_directly`, so that the next call to systemd does not revert them."""
+        while self._direct_writes:
+            group, settings = self._direct_writes.popleft()
+            self._store(group, settings, self._write_drop_ins)
+            if settings.cpus and self._can_load_later(group):
+                self._unloaded[group] = settings.cpus
 
     def _write_pod_cpus(self, group: PurePosixPath, settings: Settings) -> bool:
         """Write the CPUs of a pod's slice without calling systemd. Return False if this write needs systemd."""

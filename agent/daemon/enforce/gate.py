@@ -165,6 +165,8 @@ class StartGate:
             outcome = self._wait_for_allocation(container, deadlines)
         snapshot = self._loop.get_snapshot()
         spec = decide_created_spec(self.options, self._connection.runtime, snapshot, container)
+        if spec is not None and spec.cpus and not self.options.in_creation:
+            self._waits.wait_for_pod_cpus(container, spec.cpus, deadlines)
         if self.options.in_creation:
             outcome = outcome or start_outcome(snapshot, to_container_cgroup(container))
             if outcome is StartOutcome.PINNED:

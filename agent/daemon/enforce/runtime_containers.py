@@ -61,6 +61,7 @@ class RuntimeContainers:
             sandboxes=frozenset(container.sandbox_id for container in containers),
             starting=frozenset(starting),
             outcomes={instance: outcome for instance, outcome in self.outcomes.items() if instance in instances},
+            started_before_resize={key: each for key, each in self.started_before_resize.items() if key in instances},
             added_cpus=record_added_cpus({}, state, confirmed),
         )
 

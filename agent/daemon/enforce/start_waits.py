@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,6 +26,7 @@ from agent.daemon.enforce.starts import (
 )
 from agent.formats.protocols.nri import NRIContainer
 from agent.log import log_event
+from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import AddedCPUs
@@ -110,6 +112,13 @@ class StartWaits:
             return start_outcome(snapshot, key)
         return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
 
+    def wait_for_pod_cpus(self, container: NRIContainer, cpus: CPUSet, deadlines: Deadlines) -> None:
+        """Wait for the loop's pass if the pod's cgroup lacks the CPUs of a new spec. cgroup v1 would reject that spec."""
+        writer = self._loop.writer
+        with suppress(CgroupError):
+            if writer is not None and not cpus <= writer.read_pod_cpus(container.pod_uid):
+                self._wait_for_neighbors(StartRequest(to_container_cgroup(container), container.pod, deadlines.loop))
+
     def wait_for_host(self, deadlines: Deadlines) -> None:
         """Give host isolation half of the remaining time."""
         self._loop.wait_for_host((deadlines.loop - time.monotonic()) / 2)
@@ -130,7 +139,8 @@ class StartWaits:
             self._wait_for_neighbors(request)
             outcome = self._write_cgroup(request, deadlines, added, is_last_resort=False)
         outcome = outcome or self._ask_loop(request, deadlines)
-        if outcome is None and self._is_decided(request):
+        # The loop confines the container of an unknown pod to the shared pool, but only once it has seen the request.
+        if outcome is None and (self._is_decided(request) or (spec is None and not request.pod_unknown)):
             outcome = self._write_cgroup(request, deadlines, added, is_last_resort=True)
         if outcome is None:
             return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
@@ -166,15 +176,19 @@ class StartWaits:
     def _write_cgroup(
         self, request: StartRequest, deadlines: Deadlines, added: AddedCPUs, *, is_last_resort: bool
     ) -> StartOutcome | None:
-        """Write the container's cgroup. Return None to leave it to the loop, or if the write is still blocked."""
+        """Write the container's cgroup. Without a decision, it gets the shared pool.
+
+        Return None in that case, to leave the cgroup to the loop, or if the write is still blocked.
+        """
         key = request.container
         writer = self._loop.writer
+        is_decided = self._is_decided(request)
         snapshot = self._loop.get_snapshot()
         if snapshot.mode is Mode.RELEASED or is_pinned_by_spec(snapshot, request):
             return start_outcome(snapshot, key)
         if writer is None:
             return None
-        check = StartRequest(key, request.pod, 0.0, needs_decision=False)
+        check = StartRequest(key, request.pod, 0.0, needs_decision=not is_decided)
         try:
             plan = writer.plan(snapshot.enforcement_target, self._loop.progress.applied, added, key)
             if plan.is_last_resort and not is_last_resort:
@@ -185,17 +199,17 @@ class StartWaits:
                     call.result.result(deadlines.write - time.monotonic())
                 finally:  # the loop may have saved a newer state by the time that the write ends
                     call.result.add_done_callback(lambda _: self._loop.submit(check))
-            elif request.needs_decision:  # the pod's quota is removed only once a container exists
+            elif request.needs_decision and is_decided:  # the pod's quota is removed only once a container exists
                 self._loop.submit(check)
         except TimeoutError:
             return None
         except CgroupError as error:
-            if not is_last_resort:
+            if not is_last_resort or not is_decided:
                 return None
             facts = {"pod": request.pod, "container": key.container, "why": error}
             log_event(_log, logging.WARNING, "a container starts unpinned", **facts)
             return StartOutcome.FAILED
-        return start_outcome(snapshot, key)
+        return start_outcome(snapshot, key) if is_decided else None
 
     def _ask_loop(
         self, request: StartRequest, deadlines: Deadlines, is_needless: Callable[[], bool] = lambda: False

@@ -152,7 +152,7 @@ def test_container_starts_even_if_its_cgroup_cannot_be_written(node: Node, caplo
     assert "a container starts unpinned" in caplog.text
 
 
-def test_at_most_two_requests_queue_up_while_reconcile_loop_is_stuck(tmp_path: Path) -> None:
+def test_at_most_two_starts_wait_while_reconcile_loop_is_stuck(tmp_path: Path) -> None:
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.kubelet.pods.append(pod("new", cpu="1"))
@@ -160,7 +160,7 @@ def test_at_most_two_requests_queue_up_while_reconcile_loop_is_stuck(tmp_path: P
         for _ in range(4):
             node.runtime.call("StartContainer", request("new"))
         assert node.started() == {"late": 4}
-        assert len(node.requests) <= 2
+        assert len([each for each in node.requests if each.due]) <= 2  # nothing waits for the check of a write
         node.kubelet.free.set()
         wait_until(lambda: "new/app" in node.cgroups.pinned)
         node.runtime.call("StartContainer", request("new"))

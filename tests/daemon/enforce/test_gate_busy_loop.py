@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from agent.daemon.enforce import nri_connection
+from agent.daemon.enforce.inheritance import Inheritance
 from agent.daemon.enforce.progress import Applied
 from agent.daemon.enforce.start_writer import StartWriter
 from agent.model.cpuset import CPUSet
@@ -30,7 +31,7 @@ from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.policy.nodes import managers, pod
 from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
 from tests.support.start_gate import ID, gated, request
-from tests.support.state_managers import rules
+from tests.support.state_managers import T8, rules
 from tests.support.waiting import wait_until
 
 OTHER_ID = "d" * 64
@@ -144,6 +145,55 @@ def test_memory_is_pinned_unless_the_pods_pages_do_not_fit(tmp_path, linux, remo
         assert node.kernel.read(group.parent / "cpuset.cpus"), "the container does not block its pod's cpuset"
 
 
+def test_restarted_container_is_pinned_in_a_pod_whose_cpuset_is_locked(tmp_path):
+    """On Linux 5.10, a pod that was adopted from a static kubelet cannot get a cpuset."""
+    with gated(tmp_path, rules(managers(MACHINE, memory_policy="Static")), wait=0.01) as node:
+        node.kernel.linux = (5, 10)
+        node.block_loop()
+        sibling = node.create_cgroup("db", instance=OTHER_ID)
+        for name in ("cpuset.cpus", "cpuset.mems"):
+            node.kernel.write(sibling / name, "0")
+        group = node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        assert (cpus_of(node, group), node.started()) == ("1", {"pinned": 1})
+
+
+@pytest.mark.parametrize(("cpus", "final", "reasons"), [(0.5, "0,2-7", []), (2, "2-3", ["StartedUnpinned"])])
+def test_container_without_a_decision_avoids_exclusive_cpus(tmp_path, cpus, final, reasons):
+    with gated(tmp_path, wait=0.01) as node:
+        node.block_loop()
+        group = node.create_cgroup("new")
+        node.runtime.call("StartContainer", request("new", cpus))
+        assert (cpus_of(node, group), node.started()) == ("0,2-7", {"late": 1})
+        node.kubelet.pods = [*node.kubelet.pods, pod("new", cpu=str(cpus))]
+        node.kubelet.free.set()
+        node.daemon.call("look", {})
+        assert (cpus_of(node, group), [event.reason for event in node.events]) == (final, reasons)
+
+
+def test_cpuset_enters_the_spec_only_when_the_pods_cgroup_has_its_cpus(tmp_path):
+    """On cgroup v1, the runtime could not create the container before that."""
+    with gated(tmp_path, wait=3600, required=True) as node, ThreadPoolExecutor() as runtime:
+        group = node.create_cgroup("new", instance=OTHER_ID).parent
+        with stalled_pass(node, [pod("new", cpu="7")]):
+            assert cpus_of(node, group) == "0,2-7"
+            seen = runtime.submit(
+                lambda: (node.runtime.call("CreateContainer", request("new", 7)), cpus_of(node, group))
+            )
+            with pytest.raises(TimeoutError):
+                seen.result(0.2)
+        assert seen.result()[1] == "0-7"
+
+
+def test_container_that_was_removed_without_a_connection_is_forgotten(tmp_path):
+    with gated(tmp_path, wait=0.01) as node:
+        node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db", 2))
+        assert ID in node.gate.reported.started_before_resize
+        node.gate.on_containers_listed([])
+        assert ID not in repr(node.gate.reported)
+
+
 def test_scope_and_cruns_child_are_written_and_stored_without_a_call_to_systemd(tmp_path):
     with gated(tmp_path) as node:
         node.block_loop()
@@ -205,6 +255,7 @@ class Churn:
         self.node = node
         self.random = random.Random(seed)
         self.pinned = {}  # the CPUs of each running exclusive container, by its cgroup
+        self.shared = {}  # the pod of each other container
         self.moved = []
 
     def check_pinned(self):
@@ -219,7 +270,9 @@ class Churn:
             self.pinned = {path: cpus for path, cpus in self.pinned.items() if path.parent != group}
             shutil.rmtree(group, ignore_errors=True)
         for uid in (f"a{number}", f"b{number}"):
-            pods.append(pod(uid, cpu=self.random.choice(["1", "2", "3", "500m"]), proxy="100m"))
+            pod_level = self.random.choice([None, {"cpu": "3", "memory": "2Gi"}])
+            cpu = self.random.choice(["1", "2", "500m"] if pod_level else ["1", "2", "3", "500m"])
+            pods.append(pod(uid, cpu=cpu, proxy="100m", pod_level=pod_level))
             group = node.create_cgroup(uid, instance="f" * 64).parent
             if self.random.random() < 0.7:  # a pass has seen the pod's cgroup before its allocation
                 node.kernel.write(group / "cpuset.cpus", str(node.state_manager.state.grants.cpu.default))
@@ -228,6 +281,10 @@ class Churn:
                 for container in listed.containers:
                     self.start(listed.uid, container.name)
         assert self.moved == []
+        pool = str(node.state_manager.state.grants.cpu.default)
+        for group, uid in self.shared.items():
+            if group.exists() and not node.state_manager.state.grants.cpu.held_by(uid):
+                assert cpus_of(node, group) == pool
 
     def start(self, uid, name):
         node = self.node
@@ -240,12 +297,20 @@ class Churn:
             self.pinned = {**self.pinned, group: str(own)}
         else:
             assert CPUSet.parse(cpus_of(node, group)) <= saved.default
+            self.shared[group] = uid
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
-def test_no_container_starts_on_wrong_cpus_or_leaves_its_own(tmp_path, seed):
-    with gated(tmp_path, wait=0.01) as node:
-        churn = Churn(node, seed)
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("linux", [pytest.param((5, 10), marks=pytest.mark.long), (6, 1)], ids=str)
+@pytest.mark.parametrize("scope", ["container", "pod"])
+def test_no_container_starts_on_wrong_cpus_or_leaves_its_own(tmp_path, scope, linux, seed):
+    def prepare(node):
+        node.kernel.linux = linux
+        node.cgroups.inheritance = Inheritance(node.cgroups.hierarchy, node.cgroups.kubelet, None)
+
+    under = rules(managers(T8, scope=scope, topology_policy="best-effort"))
+    with gated(tmp_path, under, wait=0.01, prepare=prepare) as node:
+        churn = Churn(node, f"{scope} {linux} {seed}")
         for number in range(5):
             churn.step(number)
         assert node.started().keys() <= {"pinned", "shared", "unplaced"}

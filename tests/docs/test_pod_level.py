@@ -68,7 +68,8 @@ def test_example_pod_is_rejected_if_one_container_takes_all_pod_cpus(
     file.write_text((EXAMPLES / "pods.yaml").read_text().replace('{cpu: "4", memory: 6Gi}', '{cpu: "6", memory: 6Gi}'))
     node = ("--config", str(EXAMPLES / "scope-pod.yaml"), "--sysroot", str(TWO_SOCKETS))
     status, out = run(capsys, "explain", str(file), *node, "--set", f"topologyManagerPolicy={policy}")
-    assert (status, out.splitlines()[1].split(":")[0].strip()) == (1, reason)
+    assert status == 1
+    assert f"\n  {reason}: " in out
     assert run(capsys, "explain", "--lint", str(file))[0] == 1
 
 

@@ -361,7 +361,7 @@ CHECKS = {
     "device-outages": Check("6", 7, "cluster", DEVICE_PLUGIN, runs_on_oldest=False),
     "devices": Check(
         "6",
-        11,
+        12,
         "cluster",
         (
             *DEVICE_PLUGIN,

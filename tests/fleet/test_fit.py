@@ -63,7 +63,17 @@ def test_fit_follows_the_allocation_strategy(strategy, fits) -> None:
 
 
 PREFERENCES = st.sampled_from(
-    ["", "", "", "whole-cores", "one-thread-per-core,one-l3-cache", "one-l3-cache", "efficiency-cores", "numa-node=0"]
+    [
+        "",
+        "",
+        "",
+        "whole-cores",
+        "one-thread-per-core,one-l3-cache",
+        "one-l3-cache",
+        "efficiency-cores",
+        "numa-node=0",
+        "one-numa-node",
+    ]
 )
 SIZES = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(["1Gi", "3Gi", "7Gi"])), min_size=1, max_size=2)
 

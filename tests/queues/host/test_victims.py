@@ -48,7 +48,7 @@ PREFERENCES = {
     "hybrid": ["performance-cores", "efficiency-cores", "whole-cores", "performance-cores,whole-cores"],
     "caches": ["one-l3-cache", "one-l3-cache,whole-cores", "one-thread-per-core"],
     "numa": ["numa-node=1", "whole-cores", "one-l3-cache", "numa-node=0,whole-cores"],
-    "four-nodes": ["numa-node=2", "one-l3-cache"],
+    "four-nodes": ["numa-node=2", "one-l3-cache", "one-numa-node"],
 }
 
 

@@ -43,6 +43,7 @@ from agent.model.state import EMPTY_STATE
 from agent.node.state import file_names
 from agent.node.state.direct_access import lock_state, read_state
 from agent.policy.pods.required_plugins import requires_pinfold
+from agent.serve.sockets import check_sockets_not_in_use
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
@@ -59,6 +60,7 @@ _STATE_FILES = (
     file_names.QUEUE_REJECTIONS,
     file_names.HANDED_BACK,
     file_names.RECOVERY,
+    file_names.LAST_FAILURE,
     file_names.PREVIOUS_STATE,
     file_names.STATE,
 )
@@ -136,12 +138,22 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
                 with suppress(FileNotFoundError):
                     (directory / name).unlink()
                     print_line(f"removed: {directory / name}")
+            _remove_abandoned_socket(Path(values.control.socket))
             _remove_device_plugin_files(values)
             for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
                 print_line(f"removed: {report}")
     _warn_of_stranded_pods(server, node_name(values))
     print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
+
+
+def _remove_abandoned_socket(path: Path) -> None:
+    """Remove the control socket of an agent that was killed, for which `pinfold doctor` would fail."""
+    with suppress(AgentError, OSError):
+        if path.is_socket():
+            check_sockets_not_in_use([path])
+            path.unlink()
+            print_line(f"removed: {path}")
 
 
 def _remove_device_plugin_files(config: Config) -> None:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
 from agent.cli import main
+from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
+from agent.config.load import load
 from agent.formats.stored.state import encode
 from agent.kube.cleanup import DEVICE_PLUGINS
+from agent.node.state.last_failure import LastFailure, save_failure
 from agent.policy.host_isolation import IsolationTarget
 from tests.kube.servers import served
 from tests.node.host.scripted_host import ScriptedHost, goal
@@ -60,7 +65,7 @@ def cleanup(state, capsys):
         path = state.parent / "config.yaml"
         path.write_text(
             f"{{node: {{root: {TWO_SOCKETS}, name: n1}}, state: {{directory: {state}}}, enforcement: {{backend: none}},"
-            f" sources: {{apiserver: {{url: '{url}'}}}}}}"
+            f" control: {{socket: {state.parent}/control.sock}}, sources: {{apiserver: {{url: '{url}'}}}}}}"
         )
         return path
 
@@ -87,6 +92,19 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
         ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),
     ]
     assert {path.name for path in state.iterdir()} - {"pinfold_state.pid"} == {"report_epoch"}
+
+
+def test_doctor_reports_no_crash_of_an_agent_that_is_uninstalled(cleanup, state, tmp_path):
+    save_failure(state, LastFailure("2026-01-01T00:00:00Z", "MemoryError", "", ""))
+    socket.create_server(str(tmp_path / "control.sock"), family=socket.AF_UNIX).close()
+    assert cleanup({DAEMONSETS: [], PODS: []}, "node")[0] == 0
+    assert probe_agent(load(tmp_path / "config.yaml", {}).config).findings == (NOT_RUNNING,)
+
+
+def test_cleanup_keeps_a_control_socket_that_is_in_use(cleanup, tmp_path):
+    with socket.create_server(str(tmp_path / "control.sock"), family=socket.AF_UNIX):
+        assert cleanup({DAEMONSETS: [], PODS: []}, "node")[0] == 0
+    assert (tmp_path / "control.sock").exists()
 
 
 def test_cleanup_removes_only_its_own_files_from_the_device_plugin_directory(cleanup, tmp_path):

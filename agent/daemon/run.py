@@ -106,18 +106,27 @@ def run(
 
 def _record_failure(config: Config, error: Exception) -> None:
     """Save why the agent exits, for `pinfold doctor`."""
-    cause = error.__cause__
-    if isinstance(error, SocketInUseError) or (isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE):
-        return  # `doctor` sees whether the address is still in use
-    now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
-    if isinstance(error, AgentError):
-        failure = LastFailure(now, "; ".join(error.lines), error.hint, digest_config(config))
-    else:
-        failure = LastFailure(now, f"{type(error).__name__}: {error}", hint="", config_digest="")
-    directory = Path(config.state.directory)
+    directory, cause = Path(config.state.directory), error.__cause__
     with suppress(OSError):
-        if not is_locked(directory):  # by another agent
-            save_failure(directory, failure)
+        if is_locked(directory):  # by another agent
+            return
+        if isinstance(error, SocketInUseError) or (isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE):
+            clear_failure(directory)  # `doctor` sees whether the address is still in use
+        elif isinstance(error, AgentError):
+            save_failure(directory, LastFailure(_now(), "; ".join(error.lines), error.hint, digest_config(config)))
+        else:
+            save_failure(directory, LastFailure(_now(), f"{type(error).__name__}: {error}", hint="", config_digest=""))
+
+
+def _record_start(config: Config) -> None:
+    """Save a failure in advance. An agent that is killed cannot save one, and has no socket to leave behind yet."""
+    hint = "check the agent's memory limit and its log"
+    failure = LastFailure(_now(), "it was killed while it was starting", hint, digest_config(config))
+    save_failure(Path(config.state.directory), failure)
+
+
+def _now() -> str:
+    return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_started: Callable[[], None]) -> None:
@@ -158,6 +167,8 @@ def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_star
         # check before any write: an agent that cannot serve must not touch another agent's pods
         check_sockets_not_in_use(access.path for access in configured_sockets(config))
         listening = bind_http(config, stack)
+        if not backend.conflicts:
+            _record_start(config)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
         state_manager = load_saved_state(
             store, rules.rules, observe_write, BoundedCalls(on_late_completion=inbox.notify)

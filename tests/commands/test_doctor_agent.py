@@ -153,6 +153,17 @@ def test_failure_that_only_the_agent_can_see_is_reported(agent, fault, reason):
     assert reason in failure
 
 
+def test_agent_that_is_killed_before_it_has_a_socket_fails(agent):
+    fault = (
+        "import os; from agent.daemon.loop import Daemon; Daemon.__init__ = lambda *_, **__: os.kill(os.getpid(), 9)"
+    )
+    agent.launcher = ("-c", fault + MAIN)
+    agent.start(wait=False)
+    assert agent.process.wait() == -signal.SIGKILL
+    (failure,) = diagnose(agent)
+    assert "killed while it was starting" in failure
+
+
 def test_doctor_shows_each_warning_and_note_of_config_check(agent):
     agent.config |= {
         "topologyManagerPolicy": "none",

@@ -25,6 +25,7 @@ from agent.node.cgroups.kubepods import KubeletCgroups
 from tests.daemon.scripted_node import Node
 from tests.daemon.simulation import Simulation
 from tests.node.host.scripted_host import ScriptedHost
+from tests.support.agents import pod_text
 from tests.support.waiting import wait_until
 
 OTHER_PROBLEM = Problem("the disk is full")
@@ -142,6 +143,25 @@ def test_manifest_is_admitted_although_its_lint_fails(worker, monkeypatch, lint)
     status = worker.call("status")
     assert (status["ready"], list(worker.granted())) == (True, ["db"])
     assert "ZeroDivisionError" in str(status["problems"])
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "cpus"),
+    [
+        ("dry_run.admission:lint_pod", "new", 1),
+        ("dry_run.admission:lint_pod", "db", 2),
+        ("dry_run.admission:advised", "new", 99),
+        ("admission.explain:find_smaller_request", "new", 99),
+        ("dry_run.remedies:RemedyFinder", "db", 2),
+    ],
+)
+def test_preview_of_a_pin_has_its_verdict_although_advice_fails(worker, monkeypatch, part, name, cpus):
+    (worker.folder / "manifests/db.yaml").write_text(pod_text("db", "1"))
+    worker.call("look")
+    break_part(monkeypatch, f"policy.{part}")
+    (preview,) = worker.call("explain", manifest=pod_text(name, str(cpus)))["pods"]
+    assert preview["json"]["admitted"] == (cpus < 99)
+    assert "ZeroDivisionError" in preview["text"]
 
 
 def test_irqs_are_isolated_while_the_scan_of_the_services_fails(worker, monkeypatch):

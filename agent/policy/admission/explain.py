@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
+from typing import TypeVar
 
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.pod import Container, Pod, most_at_once, page_bytes
+from agent.model.problems import describe_failure
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodRecord
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
@@ -93,6 +95,17 @@ class Derivation:
     shared: Mapping[str, SharingReason] = field(default_factory=dict)  # container -> why it has no exclusive CPUs
 
 
+_Verdict = TypeVar("_Verdict", AdmissionResult, Derivation)
+
+
+def contain_search_errors(verdict: _Verdict, search: Callable[[], _Verdict]) -> _Verdict:
+    """Return the verdict with the advice that `search` adds. If the search fails, the hint names the error."""
+    try:
+        return search()
+    except Exception as error:  # noqa: BLE001 - `pinfold pin` needs the verdict
+        return replace(verdict, hint=str(describe_failure("no advice is available", error)))
+
+
 def derive(
     managers: Managers,
     grants: Grants,
@@ -131,13 +144,17 @@ def derive(
     )
     if verdict.admitted:
         return derivation
-    anyone = pods_in_the_way(managers, grants, pod, owners, judge)
-    return replace(
-        derivation,
-        nearest=find_smaller_request(managers, grants, pod, judge),
-        pods_in_the_way=anyone,
-        all_in_the_way=() if anyone else all_in_the_way(managers, grants, pod, owners, judge),
-    )
+
+    def search() -> Derivation:
+        anyone = pods_in_the_way(managers, grants, pod, owners, judge)
+        return replace(
+            derivation,
+            nearest=find_smaller_request(managers, grants, pod, judge),
+            pods_in_the_way=anyone,
+            all_in_the_way=() if anyone else all_in_the_way(managers, grants, pod, owners, judge),
+        )
+
+    return contain_search_errors(derivation, search)
 
 
 def _numa_nodes_by_container(managers: Managers, pod: Pod, result: AdmissionResult) -> dict[str, NodeMask]:

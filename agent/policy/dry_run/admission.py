@@ -11,13 +11,14 @@ from agent.model.cpuset import format_list, node_mask, union_of
 from agent.model.derived import without_key
 from agent.model.pod import Pod
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDevices
+from agent.model.problems import describe_failure
 from agent.model.quantity import Quantity
 from agent.model.resource_claims import NO_CLAIMS, ClaimedDevice
 from agent.model.state import Grants, PodRecord, ResizeState, State
 from agent.model.verdicts import strip_verdict
 from agent.policy.admission.advice import AdmissionTrials, advised
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
-from agent.policy.admission.explain import Derivation, derive
+from agent.policy.admission.explain import Derivation, contain_search_errors, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import describe_unpinned_memory, find_sharing_reasons
@@ -224,7 +225,8 @@ def _try_new_pod(
     predicted = predict_admission(managers, state, pod, inventory, admit)
     verdict, held_devices = predicted.verdict, predicted.devices
     if not verdict.admitted and not predicted.is_rejected_by_kubelet:
-        verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts, hugepages=hugepages)
+        search = partial(advised, managers, capacity, state, pod, verdict, held_devices, amounts, hugepages=hugepages)
+        verdict = contain_search_errors(verdict, search)
     notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
     if node.is_paused:
         verdict = reject_if_exclusive(verdict, pod)
@@ -332,7 +334,7 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=own)
         if why.reason == mark.reason:
-            mark = unplaced(advised(managers, node, state, pod, why, own))
+            mark = unplaced(contain_search_errors(why, partial(advised, managers, node, state, pod, why, own)))
     derivation = _analyze_admission(managers, node, state, pod, why, None, own, PodAmounts())
     derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
     if mark is not None:
@@ -350,6 +352,10 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
 
 def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
     """Add what would end the pod's resize, if it waits."""
+    return contain_search_errors(derivation, partial(_search_for_remedies, node, derivation))
+
+
+def _search_for_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
     finder = RemedyFinder(
         node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused, rejected=node.rejected
     )
@@ -399,6 +405,13 @@ def _analyze_admission(
 
 
 def _collect_pod_warnings(managers: Managers, pod: Pod, template: Template | None = None) -> list[str]:
+    try:
+        return _lint_for_node(managers, pod, template)
+    except Exception as error:  # noqa: BLE001 - `pinfold pin` needs the verdict
+        return [describe_failure("the manifest is not checked", error)]
+
+
+def _lint_for_node(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
     # the pod's limit is checked later, by the allocation instead of the spec
     linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False)

@@ -18,6 +18,7 @@ from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_n
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
+from agent.model.problems import describe_failure
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
 from agent.policy.admission.device_preferences import add_misalignment_advice
@@ -253,7 +254,12 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
             continue
         claims = devices.claims.get(uid, NO_CLAIMS)
         own = with_claimed_devices(record.pod, devices) if claims.devices else devices.of(uid) or PodDevices()
-        if text := explain_misalignment(managers, state.grants, record.pod, own, state.pods):
+        try:
+            text = explain_misalignment(managers, state.grants, record.pod, own, state.pods)
+        except Exception as error:  # noqa: BLE001 - the decisions are made, and only a diagnosis is lost
+            found[uid] = PodProblem(DEVICES_UNKNOWN, str(describe_failure("its devices are not checked", error)))
+            continue
+        if text:
             found[uid] = PodProblem(DEVICES_ELSEWHERE, text)
         elif not holds(state.grants, uid):
             continue

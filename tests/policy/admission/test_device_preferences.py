@@ -93,6 +93,16 @@ def test_misaligned_pod_gets_the_remedy(preferences, free, remedy):
     assert [who for who, text in answers.items() if f"{CAUSE}: {remedy}" not in text] == []
 
 
+def test_pod_is_pinned_although_its_misalignment_cannot_be_described(monkeypatch):
+    monkeypatch.setattr("agent.policy.reconcile.devices.add_misalignment_advice", lambda *_: 1 / 0)
+    worker = cluster_with("1,2").worker
+    asks = f"cpu=2 memory=1Gi {GPU}=1"
+    worker.devices = replace(worker.devices, pods={"new": {"app": {GPU: (1,)}}})
+    worker.run(named("new", app(asks, asks)))
+    assert str(worker.state.grants.cpu.held_by("new")) == "1-2"
+    assert "ZeroDivisionError" in misaligned(worker.managers, worker.state, worker.devices)["new"].message
+
+
 def test_remedies_work():
     with_option = ask_everyone(cluster_with("1,2", cpu_options={"full-pcpus-only": "true"}), "whole-cores")
     assert (with_option["extender"], with_option["fit"]) == ("", "")

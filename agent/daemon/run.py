@@ -68,6 +68,7 @@ from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketInUseError, check_sockets_not_in_use
 from agent.setup.descriptors import agent_connection_limits, reserve_descriptors
+from agent.setup.foreign_state import ForeignStateError
 from agent.setup.kubelet.devices import NOT_READ, kubelet_topology
 from agent.setup.kubelet.policy import is_kubelet_pinning_disabled
 from agent.setup.kubelet.reservation import check_kubelet_reservation
@@ -108,7 +109,7 @@ def _record_failure(config: Config, error: Exception) -> None:
     """Save why the agent exits, for `pinfold doctor`."""
     directory, cause = Path(config.state.directory), error.__cause__
     with suppress(OSError):
-        if is_locked(directory):  # by another agent
+        if is_locked(directory) or isinstance(error, ForeignStateError):  # the directory is another agent's
             return
         if isinstance(error, SocketInUseError) or (isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE):
             clear_failure(directory)  # `doctor` sees whether the address is still in use

@@ -242,7 +242,14 @@ class AdmissionDraft:
                 size = min(slices.get(member.name, 0), count - len(held))
                 if own is not None and own != division and member.kind is not ContainerKind.INIT:
                     held |= grow_divided(manager, own, free - held, CPUSet(), size) or CPUSet()
-        return grow_divided(manager, division, free, held, count)
+        usual = grow_divided(manager, division, free, held, count)
+        if usual is None or self.devices is None or not self.devices.unpinned:
+            return usual
+        spared = locality.find_spared_cpus(manager, self.shared_pool, self.devices.unpinned) - union(division.gpus)
+        other = grow_divided(manager, division, free - spared, held, count)
+        if other is None or any(len(other & region) != len(usual & region) for region in division.others):
+            return usual
+        return min(other, usual, key=lambda cpus: (cpu_static.numa_nodes_of(manager.topology, cpus) or 0).bit_count())
 
     def _leave_room_for_unpinned(self, free: CPUSet, count: int, affinity: Hint) -> CPUSet:
         """Return the free CPUs for a request that spans NUMA nodes. Packing would otherwise fill one of them completely."""

@@ -12,6 +12,7 @@ from agent.model.accelerators import select_accelerators
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union, union_of
 from agent.model.device_counts import combine_devices, count_by_nodes
 from agent.model.machine import Machine
+from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.division import Division
@@ -80,6 +81,21 @@ def find_division(managers: Managers, devices: PodDevices | None, container: str
         if cpus := cpus_of_numa_nodes(manager, 1 << node) - union(gpus):
             others[rank] = others.get(rank, CPUSet()) | cpus
     return Division(gpus, tuple(others.values()))
+
+
+def find_slice_divisions(managers: Managers, devices: PodDevices | None, pod: Pod) -> dict[str, Division]:
+    """Return the divisions of the app containers and sidecars that have devices of their own.
+
+    They choose among the CPUs of a pod-level allocation in this order: those with GPUs on the fewest NUMA nodes first.
+    """
+    if devices is None:
+        return {}
+    divisions = {}
+    for container in pod.containers:
+        own = PodDevices({container.name: devices.containers.get(container.name, {})})
+        if container.kind is not ContainerKind.INIT and (division := find_division(managers, own, container.name)):
+            divisions[container.name] = division
+    return dict(sorted(divisions.items(), key=lambda item: (not item[1].gpus, len(item[1].gpus))))
 
 
 def find_memory_group(managers: Managers, devices: PodDevices, nodes: NodeMask) -> NodeMask:

@@ -9,15 +9,14 @@ Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_stati
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
-from agent.model.cpuset import CPUSet, NodeMask
+from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks
 from agent.policy.allocation.draft import AdmissionDraft
-from agent.policy.allocation.locality import find_division
+from agent.policy.allocation.locality import find_division, find_slice_divisions
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
-from agent.policy.cpumanager.division import Division, grow_divided
+from agent.policy.cpumanager.division import grow_slice
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.memorymanager.placement import allocate_memory
@@ -46,9 +45,9 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
     if managers.cpu is not None and asked.pod_cpus:
         check_shared_pool("cpu", pod.containers, asked.cpus, asked.pod_cpus)
         draft.pod_cpus = draft.pick_cpus(asked.pod_cpus, affinity, devices=bool(devices.pod))
-        divisions = {name: find_division(managers, draft.devices, name) for name in asked.cpus}
+        chosen = _choose_slices_beside_devices(draft, asked.cpus)
         try:
-            draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus, divisions)
+            draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus, chosen)
         except NotEnoughCPUs as error:
             raise AllocationError(str(error), hint=error.hint, shortage=Shortage()) from error
         draft.shared -= draft.pod_cpus
@@ -82,12 +81,41 @@ def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: 
         raise EmptyPodSharedPoolError.long_running(resource)
 
 
+def _choose_slices_beside_devices(draft: AdmissionDraft, slices: Mapping[str, int]) -> dict[str, CPUSet]:
+    """Return the slices of a pod with devices. Containers with devices choose first, also for the pod shared pool ("")."""
+    managers, pod = draft.managers, draft.pod
+    manager, whole = managers.cpu, find_division(managers, draft.devices, "")
+    if manager is None or whole is None:
+        return {}
+
+    def take(name: str, free: CPUSet, count: int) -> CPUSet:
+        division = find_division(managers, draft.devices, name) or whole
+        return grow_slice(manager, division, free, CPUSet(), count) or CPUSet()
+
+    owners = find_slice_divisions(managers, draft.devices, pod)
+    exclusive = [container for container in pod.containers if container.name in slices]
+    lasting = {member.name: slices[member.name] for member in exclusive if member.kind is not ContainerKind.INIT}
+    sizes = {name: slices[name] for name in owners if name in slices}
+    if len(sizes) < len(owners):
+        sizes[""] = len(draft.pod_cpus) - sum(lasting.values())
+    chosen: dict[str, CPUSet] = {}
+    for name, count in (sizes | lasting).items():
+        chosen[name] = take(name, draft.pod_cpus - union(chosen.values()), count)
+    free = draft.pod_cpus
+    for container in exclusive:
+        if container.kind is ContainerKind.INIT:
+            chosen[container.name] = take(container.name, free, slices[container.name])
+        else:
+            free -= chosen[container.name]
+    return chosen
+
+
 def slice_cpus(
     manager: CPUManager,
     pod: Pod,
     slices: Mapping[str, int],
     pod_cpus: CPUSet,
-    divisions: Mapping[str, Division | None] | None = None,
+    chosen: Mapping[str, CPUSet] | None = None,
 ) -> dict[str, CPUSet]:
     """Divide the pod-level CPUs among the pod's containers.
 
@@ -95,12 +123,11 @@ def slice_cpus(
     CPUs can be reused by later containers. The remainder is the pod shared pool, which sidecars without exclusive
     CPUs also use.
 
-    divisions: by container, if the pod has devices.
+    chosen: the slices of a pod with devices.
     Raises NotEnoughCPUs if the containers request more than the pod has.
     """
     entries: dict[str, CPUSet] = {}
     pool = pod_cpus
-    any_threads = replace(manager, options=replace(manager.options, full_pcpus_only=False))  # slices can share a core
     for container in pod.containers:
         count = slices.get(container.name)
         if count is None:
@@ -108,8 +135,8 @@ def slice_cpus(
                 entries[container.name] = pool
             continue
         cpus = take_cpus(manager.topology, pool, count, manager.pick)
-        if divisions and (division := divisions.get(container.name)):
-            cpus = grow_divided(any_threads, division, pool, CPUSet(), count) or cpus
+        if chosen and chosen[container.name] and chosen[container.name] <= pool:
+            cpus = chosen[container.name]
         entries[container.name] = cpus
         if container.kind is not ContainerKind.INIT:
             pool -= cpus

@@ -76,6 +76,12 @@ def grow_divided(manager: CPUManager, division: Division, free: CPUSet, held: CP
     return held if manager.usable(online) == online else None
 
 
+def grow_slice(manager: CPUManager, division: Division, free: CPUSet, held: CPUSet, total: int) -> CPUSet | None:
+    """Return the result of `grow_divided` within a pod-level allocation, whose slices can share a core."""
+    any_threads = replace(manager, options=replace(manager.options, full_pcpus_only=False))
+    return grow_divided(any_threads, division, free, held, total)
+
+
 def _narrow_to_one_node(manager: CPUManager, free: CPUSet, count: int) -> CPUSet:
     """Return the free CPUs of the fullest NUMA node that has enough, or else all of them."""
     by_node = [free & CPUSet(mask) for mask in manager.topology.numa_masks.values()]

@@ -6,7 +6,7 @@ Each attempt is an ordinary admission with other `PodDevices`. The decision log 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from agent.model.pod import ContainerKind, Pod
@@ -44,17 +44,21 @@ def list_device_choices(managers: Managers, pod: Pod, devices: NodeDevices) -> l
     return [from_plugins] if with_claims is None else [with_claims, from_plugins]
 
 
-def admit_beside_claims(managers: Managers, pod: Pod, devices: NodeDevices, admit: Admit) -> AdmissionResult | None:
+def admit_beside_claims(
+    managers: Managers, pod: Pod, devices: NodeDevices, admit: Admit, unpinned: Mapping[int, int] | None = None
+) -> AdmissionResult | None:
     """Return the admission of a pod beside all of its devices; None if it has no claimed ones, or does not fit there.
 
     Under `best-effort`, a pod that fits there only in part gets that part, as with the devices of a device plugin.
+
+    unpinned: see `PodDevices.unpinned`.
     """
     if (hints := find_claim_hints(managers, pod, devices)) is None:
         return None
     from_plugins = devices.of(pod.uid) or PodDevices()
     local = [item for item in with_claimed_devices(pod, devices).containers.items() if numa_nodes_of_devices(item[1])]
     in_part = None
-    for attempt in _list_attempts(managers, pod, hints):
+    for attempt in _list_attempts(managers, pod, replace(hints, unpinned=unpinned or {})):
         verdict = admit(attempt)
         if not verdict.admitted:
             continue

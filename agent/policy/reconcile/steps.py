@@ -217,7 +217,8 @@ class Reconciliation:
         admit = partial(admit_pod, self.managers, node, self.state, pod, self.seen.hugepages, amounts=self.amounts)
         result = None
         if self.managers.ignored_hint is not PlacementHint.CLAIMS:
-            result = admit_beside_claims(self.managers, pod, self.seen.devices, admit)
+            unpinned = None if devices is None else devices.unpinned
+            result = admit_beside_claims(self.managers, pod, self.seen.devices, admit, unpinned)
         if result is None:
             result = admit_without_claims(pod, devices, admit)
         if self.seen.paused and result.admitted and holds(result.grants, pod.uid):

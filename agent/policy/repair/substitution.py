@@ -17,7 +17,8 @@ from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKi
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import CPUState, FirstGrant, Grants, PodRecord, State, nodes_of
-from agent.policy.allocation.locality import find_followed_devices, find_gpu_nodes
+from agent.policy.allocation.locality import find_followed_devices, find_gpu_nodes, find_slice_divisions
+from agent.policy.cpumanager.division import Division, grow_slice
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.differences import find_home, with_own_core_rule
 from agent.policy.eligibility import exclusive_requests
@@ -82,7 +83,8 @@ def replace_cpus(
     for uid, own in parts.items():
         substitutes: dict[int, int | None] = {}
         for part in own:
-            substitutes |= _pair_cpus(part, part.held(work), state.grants.cpu.entries.get(uid, {}))
+            divisions = find_slice_divisions(managers, devices.get(uid), part.pod) if uid in cpu.pod_entries else {}
+            substitutes |= _pair_cpus(part, part.held(work), state.grants.cpu.entries.get(uid, {}), divisions)
         cpu = substitute_cpus(manager, cpu, uid, substitutes)
     return replace(state, grants=replace(state.grants, cpu=cpu))
 
@@ -150,11 +152,23 @@ def _resize(work: CPUState, part: _Part, count: int, region: CPUSet) -> CPUState
     ).grants.cpu
 
 
-def _pair_cpus(part: _Part, now: CPUSet, containers: Mapping[str, CPUSet]) -> dict[int, int | None]:
-    """Return the substitute of each CPU that a part has given up. A slice that has lost whole cores gets whole cores."""
+def _pair_cpus(
+    part: _Part, now: CPUSet, containers: Mapping[str, CPUSet], divisions: Mapping[str, Division]
+) -> dict[int, int | None]:
+    """Return the substitute of each CPU that a part has given up. A slice that has lost whole cores gets whole cores.
+
+    divisions: those of the slices with devices, which choose first.
+    """
     topology = part.manager.topology
-    lost = part.cpus - now
+    lost, gained = part.cpus - now, now - part.cpus
+    pairs: dict[int, int | None] = {}
+    for name, division in divisions.items():
+        own = containers.get(name, CPUSet())
+        if grown := grow_slice(part.manager, division, gained, own - lost, len(own)):
+            pairs.update(zip(own & lost, grown & gained, strict=True))
+            lost -= own
+            gained -= grown
     by_container = sorted((cpus & lost for cpus in containers.values()), key=lambda cpus: (len(cpus) % 2, len(cpus)))
     old = dict.fromkeys(cpu for cpus in (*by_container, lost) for cpu in cpus)
-    new = iter(sorted(now - part.cpus, key=lambda cpu: topology.by_id[cpu].core))
-    return {cpu: next(new, None) for cpu in old}
+    new = iter(sorted(gained, key=lambda cpu: topology.by_id[cpu].core))
+    return pairs | {cpu: next(new, None) for cpu in old}

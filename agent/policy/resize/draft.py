@@ -127,10 +127,13 @@ class ResizeDraft:
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)
 
-    def grown(self, held: CPUSet, total: int, affinity: Hint, container: str = "") -> CPUSet:
+    def grown(
+        self, held: CPUSet, total: int, affinity: Hint, container: str = "", slices: Mapping[str, CPUSet] | None = None
+    ) -> CPUSet:
         """Grow a cpuset to `total` CPUs, using free and reusable CPUs from the same pool (ordinary or isolated).
 
         container: the container's name, or "" for the whole pod.
+        slices: those of a pod-level allocation that first get room beside their own devices.
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
@@ -145,7 +148,11 @@ class ResizeDraft:
         allowed = free
         if self.managers.topology.name.is_strict and affinity.affinity:
             allowed &= affine_cpus(self.managers.cpu, affinity.affinity)
-        result = self.grow_beside_devices(allowed, held, total, container)
+        start = held
+        for name, own in (slices or {}).items():
+            increase = min(self.asked.cpus[name] - len(own), total - len(start))
+            start |= self.grow_beside_devices(allowed - start, own, len(own) + increase, name) or own
+        result = self.grow_beside_devices(allowed, start, total, container)
         if result is None:
             result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity, later=later)
         self.shared -= result

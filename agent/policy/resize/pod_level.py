@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks, nodes_of
+from agent.policy.allocation.locality import find_division, find_slice_divisions
 from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.growth import grow, with_held_siblings
@@ -65,7 +67,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
         draft.cpus = {name: cpus & draft.pod_cpus for name, cpus in draft.cpus.items()}
         draft.give_back(pod_cpus)
     elif total > len(pod_cpus) and affinity is not None:
-        draft.pod_cpus = draft.grown(pod_cpus, total, affinity)
+        draft.pod_cpus = draft.grown(pod_cpus, total, affinity, slices=_find_slices_with_other_division(draft))
     try:
         _resize_container_cpusets(draft)
     except (SMTAlignmentError, NotEnoughCPUs):  # as at admission, only the pod's own CPUs must be whole cores
@@ -113,7 +115,25 @@ def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, desired_c
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
     retained = with_held_siblings(draft.managers.cpu, first | slices, pod_cpus)
-    return retained if len(retained) <= desired_count else first
+    if len(retained) > desired_count:
+        return first
+    for name, own in _find_slices_with_other_division(draft).items():
+        with suppress(SMTAlignmentError, NotEnoughCPUs):  # a slice need not be whole cores
+            kept = draft.shrunk(own, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name], name)
+            more = with_held_siblings(draft.managers.cpu, retained | kept, pod_cpus)
+            if len(more) <= desired_count:
+                retained = more
+    return retained
+
+
+def _find_slices_with_other_division(draft: ResizeDraft) -> dict[str, CPUSet]:
+    """Return the current slices for which it is not enough to divide the pod's CPUs like all of its GPUs."""
+    whole = find_division(draft.managers, draft.devices, "")
+    slices = {}
+    for name, division in find_slice_divisions(draft.managers, draft.devices, draft.pod).items():
+        if name in draft.asked.cpus and division != whole:
+            slices[name] = _own_cpus(draft, name)
+    return slices
 
 
 def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:
@@ -138,7 +158,9 @@ def _resize_container_cpusets(draft: ResizeDraft) -> None:
     for name, held in slices.items():
         if len(held) > draft.asked.cpus[name]:
             slices[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name], name)
-    for name, held in slices.items():
+    owners = [name for name in find_slice_divisions(draft.managers, draft.devices, draft.pod) if name in slices]
+    for name in dict.fromkeys([*owners, *slices]):
+        held = slices[name]
         pool = draft.pod_cpus - union(slices.values())
         total = draft.asked.cpus[name]
         divided = draft.grow_beside_devices(pool, held, total, name)

@@ -153,11 +153,29 @@ def test_a_pod_level_allocation_and_its_slice_are_divided():
         assert split == {0: cpus // 2, 1: cpus // 2}
 
 
-def test_a_repair_keeps_the_division():
-    server = Server()
-    server.put("a", 40, EIGHT)
+@pytest.mark.parametrize("cpus", [8, "7500m"])
+def test_slices_without_gpus_leave_a_core_beside_each_gpu(cpus):
+    server = Server(EIGHT_NODES, topology_scope="pod")
+    total = "cpu=12 memory=4Gi"
+    others = [sidecar(SMALL, SMALL), guaranteed("2", name="proxy")]
+    assert server.put("a", cpus, [1, 3, 5, 7], others=others, resources=sized(total, total)) == {1: 2, 3: 2, 5: 2, 7: 2}
+
+
+def test_a_pod_level_resize_keeps_each_slice_beside_its_own_gpu():
+    server = Server(topology_scope="pod")
+    server.devices.pods["a"] = {"other": {GPU: (0b01,)}, "app": {GPU: (0b10,)}}
+    for other, cpus in ((4, 4), (4, 20), (12, 40), (4, 20)):
+        total = f"cpu={other + cpus} memory=4Gi"
+        split = server.put("a", cpus, others=[guaranteed(other, name="other")], resources=sized(total, total))
+        assert (split, server.mark("a")) == ({1: cpus}, "")
+
+
+@pytest.mark.parametrize(("total", "reserved"), [("", "0-1,48-53"), ("cpu=88 memory=4Gi", "0-23,48-71")])
+def test_a_repair_keeps_the_division(total, reserved):
+    server = Server(topology_scope="pod" if total else "container")
+    server.put("a", 40, EIGHT, resources=sized(total, total) if total else None)
     old = server.node.managers
-    lost = TWO_NODES.whole_cores_of(CPUSet.parse("0-1,48-53"))
+    lost = TWO_NODES.whole_cores_of(CPUSet.parse(reserved))
     managers = start(old.machine, replace(old.config, reserved_cpus=lost))
     choices = {"a": list_device_choices(managers, server.pods["a"], server.devices)}
     change = Change(policy_in_force(old, old.config), policy_in_force(managers, managers.config))
@@ -224,6 +242,13 @@ def test_pinned_pods_leave_room_beside_the_gpu_of_an_unpinned_pod(claims, prefer
     assert "no CPU left" in server.mark("server")
     server.delete("last")
     assert server.mark("server") == ""
+
+
+@pytest.mark.parametrize("claims", [False, True])
+def test_cpus_that_do_not_fit_beside_a_gpu_leave_room_beside_that_of_an_unpinned_pod(claims):
+    server = Server(EIGHT_NODES, claims=claims)
+    server.put("server", "9500m", [4])
+    assert (server.put("large", 64, [5]), server.mark("server")) == ({5: 32, 6: 32}, "")
 
 
 def test_a_pod_on_two_numa_nodes_leaves_room_beside_the_gpu_of_an_unpinned_pod():

@@ -239,7 +239,10 @@ class AdmissionDraft:
             slices = exclusive_requests(self.pod, self.managers.gates).cpus
             for member in self.pod.containers:
                 own = locality.find_division(self.managers, self.devices, member.name)
-                size = min(slices.get(member.name, 0), count - len(held))
+                size = slices.get(member.name, 0)
+                if manager.options.full_pcpus_only:  # round up, because only the pod's total must be whole cores
+                    size += -size % manager.topology.cpus_per_core
+                size = min(size, count - len(held))
                 if own is not None and own != division and member.kind is not ContainerKind.INIT:
                     held |= grow_divided(manager, own, free - held, CPUSet(), size) or CPUSet()
         usual = grow_divided(manager, division, free, held, count)

@@ -161,6 +161,13 @@ def test_slices_without_gpus_leave_a_core_beside_each_gpu(cpus):
     assert server.put("a", cpus, [1, 3, 5, 7], others=others, resources=sized(total, total)) == {1: 2, 3: 2, 5: 2, 7: 2}
 
 
+def test_a_slice_with_half_a_core_gets_room_beside_its_own_gpu():
+    server = Server(topology_scope="pod", cpu_options={"full-pcpus-only": "true"})
+    server.devices.pods["a"] = {"other": {GPU: (0b01,)}, "app": {GPU: (0b10,)}}
+    total = "cpu=24 memory=4Gi"
+    assert server.put("a", 19, others=[guaranteed(4, name="other")], resources=sized(total, total)) == {1: 19}
+
+
 def test_a_pod_level_resize_keeps_each_slice_beside_its_own_gpu():
     server = Server(topology_scope="pod")
     server.devices.pods["a"] = {"other": {GPU: (0b01,)}, "app": {GPU: (0b10,)}}

@@ -62,6 +62,11 @@ class Deadlines:
     loop: float  # for everything that the reconcile loop does
     write: float  # for the write of the container's own cgroup; later than `loop`
 
+    @property
+    def resize(self) -> float:
+        """The time by which a new size must be saved, so that half of the wait remains for the loop's other work."""
+        return (self.began + self.loop) / 2
+
 
 def needs_decision(snapshot: Snapshot, container: NRIContainer) -> bool:
     """Return whether the container's pod may get exclusive resources."""
@@ -104,7 +109,7 @@ class StartWaits:
     def wait_for_allocation(self, container: NRIContainer, deadlines: Deadlines) -> StartOutcome:
         """Make the loop decide on the container's pod. Return as soon as an allocation is saved."""
         key = to_container_cgroup(container)
-        self.wait_for_resize(container, (deadlines.began + deadlines.loop) / 2)
+        self.wait_for_resize(container, deadlines.resize)
         request = StartRequest(key, container.pod, deadlines.loop, pin=False)
         self._ask_loop(request, deadlines, lambda: is_placed(self._loop.get_snapshot(), key.pod))
         snapshot = self._loop.get_snapshot()
@@ -131,7 +136,7 @@ class StartWaits:
         spec: the settings that a sandboxed container got in its spec; None for other containers.
         """
         key = to_container_cgroup(container)
-        self.wait_for_resize(container, (deadlines.began + deadlines.loop) / 2)  # the rest is for the neighbors
+        self.wait_for_resize(container, deadlines.resize)
         may_be_exclusive = needs_decision(self._loop.get_snapshot(), container)
         request = StartRequest(key, container.pod, deadlines.loop, needs_decision=may_be_exclusive, spec=spec)
         outcome = None

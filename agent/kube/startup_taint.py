@@ -60,7 +60,7 @@ class StartupTaintRemover:
         self.is_tainted = False
         """Whether the Node had the taint when it was last read."""
         self.problem: Problem | None = None
-        """Why the Node still has the taint; empty if it has none."""
+        """Why the Node still has the taint; None if it has none."""
         self.worker = RetryLoop(
             "startup-taint", self._step, self._record_failure, server.abort, max_backoff_seconds=_LONGEST_POLL_SECONDS
         ).worker

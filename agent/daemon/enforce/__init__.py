@@ -3,6 +3,7 @@
 | modules | act on |
 | --- | --- |
 | enforcement, backends, reader, last_pass, scope, inheritance, narrowing | the cgroups of running containers |
+| loaded_cpusets | the cpusets that systemd has loaded for the pods' slices |
 | own_cgroups | the cgroups of `pinfold exec` and `pinfold pin` |
 | verdicts, verification | nothing: they track whether each allocation is in effect |
 | gate, start_waits, start_writer, specs | containers that are starting, from the NRI client's thread |

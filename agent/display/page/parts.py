@@ -12,7 +12,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import replace_cores_with_cpus
 
-# a pod's status omits the last key if it is empty
+# a pod's status omits the last two keys if they are empty
 PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met", "memoryNotPinned": "memory not pinned"}
 _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 

@@ -114,7 +114,7 @@ class UnitWriter:
             self._write_through_systemd(group, settings)
 
     def write_scope(self, group: PurePosixPath, settings: Settings) -> None:
-        """Write a container's scope and its drop-ins without calling systemd. Raises the same errors as `write`."""
+        """Write a scope or a pod's slice, and its drop-ins, without calling systemd. Raises the errors of `write`."""
         self._store(group, settings, self._write_drop_ins)  # first, so that a reload in between reverts nothing
         self._hierarchy.write(group, settings)
 

@@ -71,7 +71,7 @@ def test_explain_applies_same_hugepage_check_as_admission(
         done = run_pinfold("explain", *where, path)
     assert done.returncode == status, done.stderr
     assert said in done.stdout
-    assert ("free hugepages" in done.stdout) == bool(said)
+    assert ("but the kernel has" in done.stdout) == bool(said)
 
 
 def test_reported_hugepage_availability_follows_kernel_free_count(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ def test_values_for_two_sockets_match_the_kubelet_and_pin_memory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = GUIDES / "two-sockets.md"
-    values, kubelet = map(yaml.safe_load, fenced(page, "yaml"))
+    values, kubelet, _ = map(yaml.safe_load, fenced(page, "yaml"))
     config = values["config"]
     for key in ("reservedSystemCPUs", "kubeReserved", "systemReserved", "evictionHard"):
         assert kubelet[key] == config[key]
@@ -68,3 +68,15 @@ def test_values_for_two_sockets_match_the_kubelet_and_pin_memory(
         main(["explain", f"{tmp_path}/db.yaml", "--config", f"{tmp_path}/config.yaml", "--sysroot", str(TWO_SOCKETS)])
     (shown,) = fenced(page, "text")
     assert matches(shown, capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("omitted", ["", "topologyManagerPolicy", "memoryManagerPolicy"])
+def test_pod_on_both_sockets_needs_each_changed_value(omitted: str, tmp_path: Path) -> None:
+    values, _, changes = map(yaml.safe_load, fenced(GUIDES / "two-sockets.md", "yaml"))
+    changes["config"].pop(omitted, None)
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values["config"] | changes["config"]))
+    pods = [pod_text("small", "100m", memory="128Mi"), pod_text("large", "20", memory="80Gi")]
+    (tmp_path / "pods.yaml").write_text("\n---\n".join(pods))
+    with pytest.raises(SystemExit) as exited:
+        main(["explain", f"{tmp_path}/pods.yaml", "--config", f"{tmp_path}/config.yaml", "--sysroot", str(TWO_SOCKETS)])
+    assert exited.value.code == (1 if omitted else 0)

@@ -389,7 +389,7 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
             from agent.policy.differences import SHORTAGE_REASONS  # slow, and rarely needed
 
             purpose = "what it has lost" if pod.get("degradedReason") in SHORTAGE_REASONS else "its resize"
-            yield f"{name} " + toned("reserves", Tone.WARNING) + f" for {purpose}: {amounts}"
+            yield f"{name} " + toned("has room set aside", Tone.WARNING) + f" for {purpose}: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
             yield f"{name} shares CPUs: {format_cause(reason)}"
         if has_interference(pod):

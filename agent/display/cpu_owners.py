@@ -64,6 +64,6 @@ def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
     for reservation in effective_reservations(managers, state.grants, state.pods.values()):
         color = colors_by_name.get(reservation.pod, SHARED.css_class)
         purpose = "what it has lost" if reservation.pod in short else "its resize"
-        awaited = CPUOwner(f"{reservation.pod}: reserved for {purpose}", color, use="awaited")
+        awaited = CPUOwner(f"{reservation.pod}: set aside for {purpose}", color, use="awaited")
         owners |= dict.fromkeys(reservation.cpus, awaited)
     return {cpu: owners[cpu] for cpu in sorted(owners)}

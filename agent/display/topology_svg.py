@@ -72,7 +72,7 @@ class CPUOwner:
     pooled: bool = False  # in a pod shared pool; drawn paler, with a dashed border
     mark: Literal["", "alarm", "doubt"] = ""  # the class of a triangle in the square's corner
     note: str = ""  # a line for the tooltip
-    use: Literal["", "idle", "awaited"] = ""  # allocated but left idle, or free but reserved for the owner's resize
+    use: Literal["", "idle", "awaited"] = ""  # allocated but left idle, or free but set aside for the owner's resize
 
     def __post_init__(self) -> None:
         if not _CLASS.fullmatch(self.css_class):

@@ -223,7 +223,7 @@ def _render_repaired_drift(messages: Sequence[str]) -> str:
 _LEGEND_PODS = 12  # with more pods, the pod table is their legend
 _EXPANDED_NUMA_ITEMS = 16  # with more NUMA nodes and allocations than this in all, their lists are collapsed
 _LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
-_USE_LEGEND = {"awaited": "amber outline: reserved for a resize", "idle": "faded and struck out: idle SMT sibling"}
+_USE_LEGEND = {"awaited": "amber outline: set aside for a resize", "idle": "faded and struck out: idle SMT sibling"}
 _MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference not measured"}
 
 
@@ -306,12 +306,12 @@ def _render_numa_card(
 ) -> str:
     """Render a bar for each resource of a NUMA node. A bar expands to the list of its owners.
 
-    awaited: the CPUs that are reserved for resizes.
+    awaited: the CPUs that are set aside for resizes.
     """
     every, reserved, shared = (CPUSet.parse(numa_node[key]) for key in ("cpus", "reserved", "shared"))
     number = numa_node["node"]
     owners = [(each["pod"], colors.get(each["pod"], ""), CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
-    owners += [("reserved for a resize", "shared awaited", awaited & every)] if awaited & every else []
+    owners += [("set aside for a resize", "shared awaited", awaited & every)] if awaited & every else []
     owners += [
         ("shared pool (free)", "shared", shared - awaited),
         *([("reserved", "reserved", reserved)] if reserved else []),

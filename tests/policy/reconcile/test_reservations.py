@@ -139,8 +139,8 @@ def test_status_shows_each_reservation_and_its_owner():
         "other": None,
     }
     assert [
-        line for line in click.unstyle("\n".join(format_node_status(status))).splitlines() if " reserves " in line
+        line for line in click.unstyle("\n".join(format_node_status(status))).splitlines() if " set aside " in line
     ] == [
-        "default/a reserves for its resize: CPUs 6-7, 2 GiB on NUMA 0",
-        "default/b reserves for its resize: CPU 15",
+        "default/a has room set aside for its resize: CPUs 6-7, 2 GiB on NUMA 0",
+        "default/b has room set aside for its resize: CPU 15",
     ]

@@ -99,15 +99,21 @@ def advise(
     return Problem(f"{finding}; {remedy}", kind, pods, files=files, remedy=remedy)
 
 
-def describe_failure(part: str, error: Exception, effect: str = "") -> Problem:
-    """Return the problem of an exception that was contained in one part of the agent.
+def as_agent_error(error: Exception, effect: str = "") -> AgentError:
+    """Return an AgentError as it is, and any other exception as an internal error.
 
-    effect: what a bug in that part means for pods, if anything.
+    effect: what the bug means for pods, if anything.
     """
     if isinstance(error, AgentError):
-        return Problem(f"{part}: {error}", remedy=error.hint).escaped()
-    message = f"{part}: internal error: {type(error).__name__}: {error}"
-    return Problem(f"{message}; {effect}" if effect else message, remedy=BUG_HINT).escaped()
+        return error
+    message = f"internal error: {type(error).__name__}: {error}"
+    return AgentError(f"{message}; {effect}" if effect else message, hint=BUG_HINT)
+
+
+def describe_failure(part: str, error: Exception, effect: str = "") -> Problem:
+    """Return the problem of an exception that was contained in one part of the agent."""
+    cause = as_agent_error(error, effect)
+    return Problem(f"{part}: {cause}", remedy=cause.hint).escaped()
 
 
 def limit_problems(problems: Sequence[Problem], limit: int, subject: str) -> list[Problem]:

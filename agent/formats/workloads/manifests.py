@@ -35,7 +35,7 @@ from agent.model.pod import (
     is_hugepages,
     is_pod_level_resource,
 )
-from agent.model.problems import BUG_HINT, UNKNOWN_POD
+from agent.model.problems import BUG_HINT, UNKNOWN_POD, as_agent_error
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL
 from agent.model.safe_text import visible
@@ -256,7 +256,7 @@ def decode_manifest_pod(
         ignored_keys = lint_manifest_metadata(manifest.value, manifest.places, queue_label)
         findings = (*unknown_fields(manifest.value), *invalid_grace, *map(escape_finding, ignored_keys))
     except Exception as bug:  # noqa: BLE001 - the pod is pinned without its warnings
-        message = f"the pod's keys are not checked: internal error: {type(bug).__name__}: {bug}"
+        message = f"the pod's keys are not checked: {as_agent_error(bug)}"
         findings = (escape_finding(LintFinding(UNCHECKED_KEYS, LintSeverity.WARNING, "metadata", message, BUG_HINT)),)
     unsized = _without_status_and_sizes(manifest.value)
     return DesiredPod(

@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, union
 from agent.model.plurals import format_cpus
-from agent.model.problems import BUG_HINT
+from agent.model.problems import as_agent_error
 from agent.node.host.irqbalance import IrqbalanceBusyError, IrqbalanceClient
 from agent.node.host.processes import AffinityReader
 from agent.node.host.settings import (
@@ -366,7 +366,7 @@ class Isolator:
                 try:
                     found.layout = self._read_layout(originals, desired, reading, result, units_changed=units_changed)
                 except Exception as bug:  # noqa: BLE001 - the IRQs and the workqueues do not depend on the units
-                    result.failed[part] = AgentError(f"internal error: {type(bug).__name__}: {bug}", hint=BUG_HINT)
+                    result.failed[part] = as_agent_error(bug)
             if reading.error is not None or (part is _SERVICES and found.layout is None):
                 found.unknown += known
                 continue

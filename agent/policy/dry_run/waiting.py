@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import count
 
 from agent.model.pod import Pod
-from agent.model.problems import Problem
+from agent.model.problems import Problem, describe_failure
 from agent.model.state import PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.allocation.result import AdmissionResult
@@ -50,7 +50,7 @@ class WaitingPods:
     handlers: Handlers = ()
     # by name: a rejection and its current form without advice. It depends only on the node, so it outlives other changes.
     repeated: dict[str, tuple[Refused, Refused]] = field(default_factory=dict)
-    failures: dict[str, Problem] = field(default_factory=dict, init=False)  # of the searches so far, by their error
+    failures: dict[str, Problem] = field(default_factory=dict, init=False)  # of the searches so far, by their text
 
     def follow(self, new: WaitingPods) -> WaitingPods:
         """Return `new` with the results that are still valid; this same object if nothing that it shows has changed."""
@@ -113,9 +113,8 @@ class WaitingPods:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - a bug in a search must cost only its hint
-            message = f"a hint is missing because of an internal error: {type(error).__name__}: {error}"
-            remedy = "pinning is not affected; please report this bug with the output of `pinfold gather`"
-            self.failures[message] = Problem(message, remedy=remedy).escaped()
+            problem = describe_failure("a hint is missing", error)
+            self.failures[problem] = problem
 
     def _retry_admitted_pods(self, handlers: Handlers) -> State:
         state = self.state

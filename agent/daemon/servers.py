@@ -227,7 +227,7 @@ class AgentServers:
             paused=view.paused,
             released=view.released,
             interference=daemon.interference(),
-            problems=view.problems,
+            problems=view.list_problems(),
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:

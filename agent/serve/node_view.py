@@ -74,6 +74,12 @@ class NodeView(AgentRuntimeStatus):
         """The state with the marks that are not saved. No decision may use it."""
         return add_marks(self.state, self.widened)
 
+    def list_problems(self) -> tuple[Problem, ...]:
+        """Return the loop's problems, and the failures of the searches for advice that readers have run so far."""
+        if self.waiting is None:
+            return self.problems
+        return self.problems + tuple(self.waiting.failures.values())
+
     def with_failed_checks(self, failed: tuple[Problem, ...]) -> NodeView:
         """Return the view with these results of the health checks, which can change while the loop is blocked."""
         problems = (*failed, *self.problems[self.failed_checks :])
@@ -84,16 +90,15 @@ class NodeView(AgentRuntimeStatus):
 
         pods: whether to include the pods.
         """
-        state, rejected, problems = self.state, self.rejected, self.problems
+        state, rejected = self.state, self.rejected
         resize_hints = None
         if pods and self.waiting is not None:
             state, rejected, resize_hints = self.waiting.advised_state, self.waiting.advised, self.waiting.resize_hints
-            problems += tuple(self.waiting.failures.values())
         status = encode_status(
             add_marks(state, self.widened),
             self.managers,
             rejected,
-            problems,
+            self.list_problems(),
             ready=self.ready,
             paused=self.paused,
             released=self.released,

@@ -250,3 +250,14 @@ def test_damage_is_repaired_although_the_check_that_found_it_has_timed_out(tmp_p
         assert len(read_state(node.directory).pods) == 1
     finally:
         node.kill()
+
+
+@pytest.mark.long
+def test_failed_hint_of_the_status_is_counted_in_the_metric(tmp_path):
+    port = reserve_port()
+    node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}
+    code = "from agent.policy.dry_run import waiting; waiting.advised = None; from agent.cli import main; main()"
+    with launched(Agent(tmp_path, {"node": node, "http": {"port": port}}, launcher=("-c", code))) as agent:
+        agent.manifest("large", pod_text("large", "99"))
+        agent.until(lambda status: "a hint is missing" in str(status["problems"]))
+        agent.until(lambda _: 'pinfold_problems{kind="other"} 1' in fetch(port, "/metrics"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import fcntl
 import os
 import shlex
 import shutil
@@ -41,6 +40,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.machine.capture import open_sample_machine
 from agent.node.machine.topology import read_topology
+from agent.node.state.files import lock_exclusively
 from agent.node.state.store import StateLockedError, lock_holder_pid
 from agent.setup.servers import status_page_url
 
@@ -271,12 +271,10 @@ def _claim_directory(directory: Path) -> Iterator[Callable[[], None]]:
 def _lock_directory(path: Path, agent_directory: Path) -> Iterator[None]:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as cause:
+        if not lock_exclusively(descriptor):
             error = StateLockedError(agent_directory, lock_holder_pid(agent_directory / "state"))
             error.hint = "use the agent that is running there, stop it, or choose another --directory"
-            raise error from cause
+            raise error
         yield
     finally:
         os.close(descriptor)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import fcntl
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
+
+_PROBE_SECONDS = 2.0  # for how long `lock_exclusively` waits for the callers of `is_locked`
 
 
 class FileOps:
@@ -104,9 +107,28 @@ def is_locked(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
+        return not _try_lock(fd, fcntl.LOCK_SH)
     finally:
         os.close(fd)
-    return False
+
+
+def lock_exclusively(fd: int) -> bool:
+    """Take an exclusive flock(2), or return False if another process has one. Raises OSError.
+
+    `is_locked` holds a shared lock for a moment. That must not fail an agent's start, so a shared lock is waited for.
+    """
+    deadline = time.monotonic() + _PROBE_SECONDS
+    while not _try_lock(fd, fcntl.LOCK_EX):
+        if time.monotonic() >= deadline or not _try_lock(fd, fcntl.LOCK_SH):
+            return False
+        fcntl.flock(fd, fcntl.LOCK_UN)
+        time.sleep(0.01)
+    return True
+
+
+def _try_lock(fd: int, kind: int) -> bool:
+    try:
+        fcntl.flock(fd, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

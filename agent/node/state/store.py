@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import stat
 from collections.abc import Iterator
@@ -39,7 +38,7 @@ from agent.formats.stored.state import (
 )
 from agent.model.state import State
 from agent.node.state import file_names
-from agent.node.state.files import FileOps, read_first_bytes, write_all
+from agent.node.state.files import FileOps, lock_exclusively, read_first_bytes, write_all
 
 _LOW_SPACE_BYTES = 8 << 20
 _ADVICE = {
@@ -352,11 +351,9 @@ class StateStore:
     def _acquire_lock(self) -> int:
         fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         pid_file = self._directory / f"{NAME}.pid"
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
+        if not lock_exclusively(fd):
             os.close(fd)
-            raise StateLockedError(self._directory, _read_pid(pid_file)) from error
+            raise StateLockedError(self._directory, _read_pid(pid_file))
         with contextlib.suppress(OSError):  # the PID file is optional; a read-only directory can still be locked
             pid_file.write_text(f"{os.getpid()}\n", encoding="ascii")
         return fd

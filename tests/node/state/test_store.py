@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import json
 import os
 import shutil
@@ -14,12 +15,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from agent.formats.stored.state import SCHEMA, encode
 from agent.model.state import State
-from agent.node.state.files import FileOps
+from agent.node.state.files import FileOps, is_locked
 from agent.node.state.store import (
     NewerStateFileError,
     StateLockedError,
@@ -313,6 +315,18 @@ def test_state_of_a_newer_version_is_never_overwritten(tmp_path: Path, name: str
             assert caught.value.state is None
     assert (tmp_path / name).read_bytes() == newer
     assert {path.name for path in tmp_path.iterdir()} == {name, "pinfold_state.pid"}
+
+
+def test_store_waits_for_a_process_that_only_checks_the_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    probe = os.open(tmp_path, os.O_RDONLY)
+    fcntl.flock(probe, fcntl.LOCK_SH)
+    clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda _: os.close(probe))
+    monkeypatch.setattr("agent.node.state.files.time", clock)
+    with StateStore(tmp_path):
+        assert is_locked(tmp_path)
+        clock.sleep = lambda _: pytest.fail("an agent's lock is not waited for")
+        with pytest.raises(StateLockedError):
+            StateStore(tmp_path)
 
 
 def test_lock_error_includes_pid_of_running_agent(tmp_path: Path) -> None:

@@ -144,7 +144,7 @@ def run_checks(loaded: LoadedConfig) -> list[CheckResult]:
 
     node_findings = list(_check_node(config, kubelet, get_node))
     # An error that a check of the node has met too is listed once, under the name of that check.
-    node_failures = "\n".join(finding.text for finding in node_findings if finding.level is Severity.FAILURE)
+    node_failures = {finding.cause or finding.text for finding in node_findings if finding.level is Severity.FAILURE}
     findings = [finding for finding in _check_config(loaded, kubelet) if finding.text not in node_failures]
     findings += (*node_findings, *agent.findings)
     if agent.status is not None:
@@ -442,5 +442,5 @@ def _diagnose_pod_source(name: str, error: AgentError | None, kubelet: Kubelet) 
         hint = (
             f"the kubelet listens on {address} only: use that address in sources.kubelet.url, or use sources.apiserver"
         )
-        return CheckResult("source", Severity.FAILURE, f"{name}: {error}", hint)
-    return CheckResult("source", Severity.FAILURE, f"{name}: {error}", error.hint)
+        return CheckResult("source", Severity.FAILURE, f"{name}: {error}", hint, cause=str(error))
+    return CheckResult("source", Severity.FAILURE, f"{name}: {error}", error.hint, cause=str(error))

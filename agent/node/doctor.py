@@ -54,12 +54,14 @@ class CheckResult:
     """The result of one check.
 
     hint: how to fix a warning or failure.
+    cause: the message of the error that the check has met, if `text` adds to it.
     """
 
     check: str
     level: Severity
     text: str
     hint: str = ""
+    cause: str = ""
 
 
 _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first with complete cgroup v2 cpusets

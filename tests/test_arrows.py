@@ -81,7 +81,7 @@ LAYERS = {
     ],
     "formats": ["parsing", "served workloads", "queues results", "protocols stored"],
     "daemon": [
-        "problems",
+        "exit_reason problems",
         "decide",
         "features",
         "enforce",

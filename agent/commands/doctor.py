@@ -134,7 +134,7 @@ def run_checks(loaded: LoadedConfig) -> list[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
     config = loaded.config
     kubelet = discover_kubelet(config)
-    agent = probe_agent(config)
+    agent = probe_agent(loaded)
 
     @cache
     def get_node() -> AdmissionSnapshot | AgentError:  # only some configurations need it

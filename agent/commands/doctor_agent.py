@@ -6,18 +6,23 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from agent.config.compare import digest_config
+from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.control import REFRESH
 from agent.daemon.inbox import RequestCancelledError
 from agent.errors import AgentError
+from agent.installation.settings import parse_config_path
+from agent.node.cgroups.systemd import SystemdBus
 from agent.node.doctor import CheckResult, Severity
 from agent.node.state.files import is_locked
 from agent.node.state.last_failure import LastFailure, read_failure
 from agent.node.state.store import NAME, lock_holder_pid
+from agent.policy.host_units.unit_graph import AGENT_UNIT
 from agent.process.own_pod import hint_for_deployment
 from agent.serve.control import ControlDeniedError
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
@@ -38,8 +43,9 @@ class AgentProbe:
     status: Mapping[str, Any] | None = None  # None unless the agent responds
 
 
-def probe_agent(config: Config) -> AgentProbe:
+def probe_agent(loaded: LoadedConfig) -> AgentProbe:
     """Ask the agent for its status. If it does not respond, find out why."""
+    config = loaded.config
     client = ControlClient(Path(config.control.socket), timeout_seconds=TIMEOUT_SECONDS)
     try:
         # Another thread answers `status`, so that request succeeds while the loop is blocked.
@@ -47,7 +53,7 @@ def probe_agent(config: Config) -> AgentProbe:
             return AgentProbe((_fail(f"{_name_agent(config)} hangs: its reconcile loop does not respond"),))
         return AgentProbe((), client.call("status", {}))
     except AgentNotRunningError as error:
-        findings = [_explain_absence(config)]
+        findings = [_explain_absence(loaded)]
         if findings[0].level is Severity.WARNING:
             findings.append(NOT_RUNNING)
         if os.path.lexists(Path(config.state.directory, NAME)):  # otherwise, no agent has ever run here
@@ -74,8 +80,9 @@ def _is_denied(error: AgentError) -> bool:
     )
 
 
-def _explain_absence(config: Config) -> CheckResult:
+def _explain_absence(loaded: LoadedConfig) -> CheckResult:
     """Return why no agent listens on the control socket."""
+    config = loaded.config
     directory, socket = Path(config.state.directory), Path(config.control.socket)
     with suppress(OSError):  # the check of the directories reports that
         if is_locked(directory):
@@ -83,9 +90,29 @@ def _explain_absence(config: Config) -> CheckResult:
             return _fail(f"{text}: it is still starting, hangs, or has another control.socket")
     failure = read_failure(directory)
     finding = NOT_RUNNING if failure is None else _describe_failure(failure, config)
-    if finding.level is not Severity.FAILURE and socket.is_socket():
+    if finding.level is Severity.FAILURE:
+        return finding
+    with suppress(AgentError):  # there is no systemd, or this user cannot ask it
+        if fault := _describe_unit_fault(SystemdBus(Path(config.node.root)), loaded.path):
+            return _fail(fault)
+    if socket.is_socket():
         return _fail(f"the agent has crashed or was killed: it has left {socket} behind")
     return finding
+
+
+def _describe_unit_fault(bus: SystemdBus, config_file: Path) -> str:
+    """Return what systemd knows about an agent that could not save its failure, or "". Raises SystemdError."""
+    read = partial(bus.get_unit_property, AGENT_UNIT)
+    state = read("Unit", "SubState")
+    if state not in ("failed", "auto-restart", "auto-restart-queued", "start"):
+        return ""
+    commands = [" ".join(arguments) for _, arguments, *_ in read("Service", "ExecStart")]
+    if os.path.realpath(parse_config_path(" ".join(commands))) != os.path.realpath(config_file):
+        return ""  # the unit is another agent
+    if state == "start":
+        return f"{AGENT_UNIT} is still starting, or hangs"
+    verb = "has failed" if state == "failed" else "has failed and is being restarted"
+    return f"{AGENT_UNIT} {verb} (result {read('Service', 'Result')}, status {read('Service', 'ExecMainStatus')})"
 
 
 def _describe_failure(failure: LastFailure, config: Config) -> CheckResult:

@@ -89,13 +89,19 @@ def command(
 def _run_agent_with_fallback_config(
     config: Path | None, overrides: dict[str, Any], initial: Path | None, fallback: Path | None
 ) -> None:
-    from agent.config.load import DEFAULT_PATH, load
-    from agent.daemon.run import run
+    from agent.config.load import DEFAULT_PATH, LoadedConfig, load
+    from agent.daemon.exit_reason import recording_failure
+
+    def run_agent(loaded: LoadedConfig) -> None:
+        with recording_failure(loaded.config):
+            from agent.daemon.run import run
+
+            run(loaded, config, overrides, on_started=_resume_garbage_collection)
 
     if initial is not None and not _read_file_or_empty(initial):
         initial = None
     try:
-        run(load(config, overrides, substitute=initial), config, overrides, on_started=_resume_garbage_collection)
+        run_agent(load(config, overrides, substitute=initial))
     except AgentError as error:
         has_started = gc.isenabled()
         if (
@@ -112,7 +118,7 @@ def _run_agent_with_fallback_config(
             why=error,
             hint=error.hint,
         )
-        run(load(fallback, overrides), config, overrides, on_started=_resume_garbage_collection)
+        run_agent(load(fallback, overrides))
 
 
 def _read_file_or_empty(path: Path) -> bytes:

@@ -32,7 +32,7 @@ from agent.config.files import DROP_IN_DIRECTORY, find_config_files
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.config.yaml_file import ConfigError, read_yaml
-from agent.daemon.run import run
+from agent.daemon.exit_reason import recording_failure
 from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists, is_dir
@@ -327,7 +327,13 @@ def _start_agent(
         print_lines(format_startup_message(directory, status_page_url(loaded.config), is_enforcing=enforces))
 
     try:
-        with _link_config(directory, config, overrides), register_agent_directory(directory):
+        with (
+            _link_config(directory, config, overrides),
+            register_agent_directory(directory),
+            recording_failure(loaded.config),
+        ):
+            from agent.daemon.run import run
+
             run(loaded, path, overrides, show_next_steps)
     finally:
         if hierarchy is not None:

@@ -6,19 +6,16 @@ Optional components are imported lazily, so disabled ones are never loaded. The 
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
-from datetime import UTC, datetime
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from agent.config.compare import digest_config
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
@@ -29,6 +26,7 @@ from agent.daemon.enforce.backends import Backend, build_no_op_enforcement, pars
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
 from agent.daemon.enforce.late_starts import start_restart_worker
+from agent.daemon.exit_reason import record_start
 from agent.daemon.features import Feature
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
@@ -45,7 +43,6 @@ from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import build_remote_sinks, build_reporter, start_event_writer
 from agent.daemon.publish.startup_taint import StartupTaint
 from agent.daemon.servers import AgentServers, bind_http
-from agent.errors import AgentError
 from agent.log import log_event
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 from agent.node.other_managers import find_conflicting_programs
@@ -53,9 +50,8 @@ from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
 from agent.node.state import file_names
 from agent.node.state.decision_log import DecisionLog
-from agent.node.state.files import is_locked
 from agent.node.state.kubelet_files import KubeletFiles
-from agent.node.state.last_failure import LastFailure, clear_failure, save_failure
+from agent.node.state.last_failure import clear_failure
 from agent.node.state.store import StateStore
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
@@ -66,9 +62,8 @@ from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
-from agent.serve.sockets import SocketInUseError, check_sockets_not_in_use
+from agent.serve.sockets import check_sockets_not_in_use
 from agent.setup.descriptors import agent_connection_limits, reserve_descriptors
-from agent.setup.foreign_state import ForeignStateError
 from agent.setup.kubelet.devices import NOT_READ, kubelet_topology
 from agent.setup.kubelet.policy import is_kubelet_pinning_disabled
 from agent.setup.kubelet.reservation import check_kubelet_reservation
@@ -98,39 +93,6 @@ def run(
     path, flags: the configuration file and command-line flags, which are read again on reload.
     on_started: called once all sockets are listening.
     """
-    try:
-        _run(loaded, path, flags, on_started)
-    except Exception as error:
-        _record_failure(loaded.config, error)
-        raise
-
-
-def _record_failure(config: Config, error: Exception) -> None:
-    """Save why the agent exits, for `pinfold doctor`."""
-    directory, cause = Path(config.state.directory), error.__cause__
-    with suppress(OSError):
-        if is_locked(directory) or isinstance(error, ForeignStateError):  # the directory is another agent's
-            return
-        if isinstance(error, SocketInUseError) or (isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE):
-            clear_failure(directory)  # `doctor` sees whether the address is still in use
-        elif isinstance(error, AgentError):
-            save_failure(directory, LastFailure(_now(), "; ".join(error.lines), error.hint, digest_config(config)))
-        else:
-            save_failure(directory, LastFailure(_now(), f"{type(error).__name__}: {error}", hint="", config_digest=""))
-
-
-def _record_start(config: Config) -> None:
-    """Save a failure in advance. An agent that is killed cannot save one, and has no socket to leave behind yet."""
-    hint = "check the agent's memory limit and its log"
-    failure = LastFailure(_now(), "it was killed while it was starting", hint, digest_config(config))
-    save_failure(Path(config.state.directory), failure)
-
-
-def _now() -> str:
-    return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
-
-
-def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_started: Callable[[], None]) -> None:
     config, inbox = loaded.config, Inbox()
     sys.setswitchinterval(SWITCH_SECONDS)
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
@@ -169,7 +131,7 @@ def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_star
         check_sockets_not_in_use(access.path for access in configured_sockets(config))
         listening = bind_http(config, stack)
         if not backend.conflicts:
-            _record_start(config)
+            record_start(config)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
         state_manager = load_saved_state(
             store, rules.rules, observe_write, BoundedCalls(on_late_completion=inbox.notify)

@@ -27,10 +27,16 @@ _LOCATIONS = (
 
 def find_config_file(host: Host) -> Path:
     """Return the main configuration file of the installed agent, which its unit may name with --config."""
+    command = ""
     with suppress(AgentError):
-        if found := re.search(r" --config[= ](/\S+)", host.unit_property(UNIT, "ExecStart")):
-            return host.path(found[1])
-    return host.path(CONFIG_DIRECTORY) / "config.yaml"
+        command = host.unit_property(UNIT, "ExecStart")
+    return host.path(parse_config_path(command))
+
+
+def parse_config_path(command: str) -> str:
+    """Return the main configuration file that a command line of the agent selects."""
+    option = re.search(r" --config[= ](/\S+)", command)
+    return option[1] if option else f"{CONFIG_DIRECTORY}/config.yaml"
 
 
 def read_config(path: Path, overrides: Mapping[str, Any]) -> tuple[Config, bool]:

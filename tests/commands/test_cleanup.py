@@ -98,7 +98,7 @@ def test_doctor_reports_no_crash_of_an_agent_that_is_uninstalled(cleanup, state,
     save_failure(state, LastFailure("2026-01-01T00:00:00Z", "MemoryError", "", ""))
     socket.create_server(str(tmp_path / "control.sock"), family=socket.AF_UNIX).close()
     assert cleanup({DAEMONSETS: [], PODS: []}, "node")[0] == 0
-    assert probe_agent(load(tmp_path / "config.yaml", {}).config).findings == (NOT_RUNNING,)
+    assert probe_agent(load(tmp_path / "config.yaml", {})).findings == (NOT_RUNNING,)
 
 
 def test_cleanup_keeps_a_control_socket_that_is_in_use(cleanup, tmp_path):

@@ -14,6 +14,7 @@ from agent.commands.doctor import command
 from agent.errors import AgentError
 from agent.node.doctor import check_pods
 from agent.node.state.store import StateStore
+from tests.node.cgroups.scripted_manager import ScriptedManager
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.support.forked import run_pinfold
 from tests.support.ports import reserve_port
@@ -143,14 +144,39 @@ def test_failed_start_is_reported_until_the_configuration_changes_or_the_agent_s
     [
         ("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (40, 40))", "could not start"),
         ("from agent.daemon.loop import Daemon; Daemon.run = lambda self: 1 / 0", "ZeroDivisionError"),
+        ("import sys; sys.modules['grpc'] = None", "ModuleNotFoundError"),
     ],
 )
 def test_failure_that_only_the_agent_can_see_is_reported(agent, fault, reason):
-    agent.state.mkdir()
     agent.launcher = ("-c", fault + MAIN)
     fail_to_start(agent)
     (failure,) = diagnose(agent)
     assert reason in failure
+
+
+@pytest.mark.parametrize(
+    ("state", "file", "expected"),
+    [
+        ("failed", "config.yaml", "has failed (result exit-code, status 203)"),
+        ("auto-restart", "config.yaml", "has failed and is being restarted (result exit-code, status 203)"),
+        ("start", "config.yaml", "is still starting, or hangs"),
+        ("dead", "config.yaml", ""),
+        pytest.param("start-pre", "config.yaml", "", id="doctor in ExecStartPre"),
+        ("failed", "of-another-agent.yaml", ""),
+    ],
+)
+def test_systemd_is_asked_about_an_agent_that_has_left_no_trace(agent, tmp_path, state, file, expected):
+    properties = {
+        "SubState": ("s", state),
+        "Result": ("s", "exit-code"),
+        "ExecMainStatus": ("i", 203),
+        "ExecStart": ("a(sasb)", [("/bin/pinfold", ["pinfold", "run", "--config", str(tmp_path / file)], False)]),
+    }
+    for name in ("sys", "proc"):
+        (tmp_path / name).symlink_to(TWO_SOCKETS / name)
+    agent.config["node"]["root"] = str(tmp_path)
+    with ScriptedManager(tmp_path, lambda _, body: ("v", (properties[body[1]],))).listening():
+        assert diagnose(agent) == ([f"pinfold.service {expected}"] if expected else [])
 
 
 def test_agent_that_is_killed_before_it_has_a_socket_fails(agent):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,9 +16,11 @@ from agent.config.schema import Config
 from agent.daemon.control import REFRESH
 from agent.daemon.inbox import RequestCancelledError
 from agent.errors import AgentError
+from agent.formats.stored.state import NewerStateError
 from agent.installation.settings import parse_config_path
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.doctor import CheckResult, Severity
+from agent.node.state.direct_access import read_state
 from agent.node.state.files import is_locked
 from agent.node.state.last_failure import LastFailure, read_failure
 from agent.node.state.store import NAME, lock_holder_pid
@@ -57,6 +59,8 @@ def probe_agent(loaded: LoadedConfig) -> AgentProbe:
         if findings[0].level is Severity.WARNING:
             findings.append(NOT_RUNNING)
         if os.path.lexists(Path(config.state.directory, NAME)):  # otherwise, no agent has ever run here
+            if NOT_RUNNING in findings:
+                findings += _check_checkpoint(Path(config.state.directory))
             findings.append(_skip_containers(error))
         return AgentProbe(tuple(findings))
     except AgentError as error:
@@ -124,6 +128,19 @@ def _describe_failure(failure: LastFailure, config: Config) -> CheckResult:
         return CheckResult("agent", Severity.WARNING, text, "start the agent again")
     hint = f"{failure.hint or 'fix the cause'}; then start the agent, which clears this failure"
     return CheckResult("agent", Severity.FAILURE, f"{text}: {failure.message}", hint)
+
+
+def _check_checkpoint(directory: Path) -> Iterator[CheckResult]:
+    """Check that the next agent can use the checkpoint."""
+    if not (directory / NAME).is_file():  # opening a FIFO would block
+        return
+    try:
+        read_state(directory)
+    except AgentError as error:
+        if isinstance(error.__cause__, NewerStateError | PermissionError):
+            yield CheckResult("agent", Severity.FAILURE, str(error), error.hint)
+        else:
+            yield CheckResult("agent", Severity.WARNING, str(error), "start the agent, which recovers the allocations")
 
 
 def _name_agent(config: Config) -> str:

@@ -12,6 +12,8 @@ from agent.commands import doctor_agent
 from agent.commands.config import check
 from agent.commands.doctor import command
 from agent.errors import AgentError
+from agent.formats.stored.state import SCHEMA, encode
+from agent.model.state import EMPTY_STATE
 from agent.node.doctor import check_pods
 from agent.node.state.store import StateStore
 from tests.node.cgroups.scripted_manager import ScriptedManager
@@ -177,6 +179,14 @@ def test_systemd_is_asked_about_an_agent_that_has_left_no_trace(agent, tmp_path,
     agent.config["node"]["root"] = str(tmp_path)
     with ScriptedManager(tmp_path, lambda _, body: ("v", (properties[body[1]],))).listening():
         assert diagnose(agent) == ([f"pinfold.service {expected}"] if expected else [])
+
+
+@pytest.mark.parametrize(("field", "level"), [('"schema":99', "failure"), ("damaged", "warning")])
+def test_unusable_checkpoint_is_reported_before_the_agent_starts(agent, field, level):
+    agent.state.mkdir()
+    path = agent.state / "pinfold_state"
+    path.write_text(encode(EMPTY_STATE).decode().replace(f'"schema":{SCHEMA}', field))
+    assert diagnose(agent, level)[0].startswith(f"{path}: ")
 
 
 def test_agent_that_is_killed_before_it_has_a_socket_fails(agent):

@@ -28,6 +28,8 @@ from agent.policy.host_units.unit_graph import AGENT_UNIT
 from agent.process.own_pod import hint_for_deployment
 from agent.serve.control import ControlDeniedError
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
+from agent.serve.sockets import SocketInUseError, SocketPathError, check_sockets_not_in_use
+from agent.setup.servers import configured_sockets
 
 TIMEOUT_SECONDS = 20.0  # as long as the liveness probe tolerates a blocked loop
 NOT_RUNNING = CheckResult("agent", Severity.OK, "no agent is running")
@@ -53,7 +55,8 @@ def probe_agent(loaded: LoadedConfig) -> AgentProbe:
         # Another thread answers `status`, so that request succeeds while the loop is blocked.
         if client.call("status", {"cached": True})["ready"] and not _does_loop_respond(client):
             return AgentProbe((_fail(f"{_name_agent(config)} hangs: its reconcile loop does not respond"),))
-        return AgentProbe((), client.call("status", {}))
+        status = client.call("status", {})
+        return AgentProbe(tuple(_check_sockets(config)), status)
     except AgentNotRunningError as error:
         findings = [_explain_absence(loaded)]
         if findings[0].level is Severity.WARNING:
@@ -76,6 +79,25 @@ def _does_loop_respond(client: ControlClient) -> bool:
     except RemoteError as error:  # the loop of an earlier version responds that it does not know the method
         return error.kind != RequestCancelledError.__name__
     return True
+
+
+def _check_sockets(config: Config) -> Iterator[CheckResult]:
+    """Check that no program has replaced a socket of the running agent. The agent itself recreates a missing one."""
+    for access in configured_sockets(config):
+        with suppress(SocketPathError, OSError):  # see `config_errors`
+            listener = _describe_listener(access.path)
+            if access.path.is_socket() and listener != _describe_listener(Path(config.control.socket)):
+                text = f"{access.path} is not the agent's socket: {listener} listens on it"
+                hint = "stop the program that has created the file, and restart the agent"
+                yield CheckResult("agent", Severity.FAILURE, text, hint)
+
+
+def _describe_listener(path: Path) -> str:
+    try:
+        check_sockets_not_in_use([path])
+    except SocketInUseError as error:
+        return error.owner
+    return "no process"
 
 
 def _is_denied(error: AgentError) -> bool:

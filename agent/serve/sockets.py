@@ -36,6 +36,7 @@ class SocketInUseError(AgentError):
 
     def __init__(self, path: Path, owner: str) -> None:
         super().__init__(f"{path}: in use by {owner}")
+        self.owner = owner
 
 
 class SocketPathError(AgentError):

@@ -1,6 +1,7 @@
 """`pinfold doctor` fails for an agent that cannot start, has crashed or hangs, and omits nothing of `config check`."""
 
 import json
+import os
 import signal
 import socket
 
@@ -86,6 +87,15 @@ def test_blocked_loop_hangs_before_the_liveness_probe_fails(agent, monkeypatch):
         agent.until_logged("blocked\n")
         (failure,) = diagnose(agent)
     assert ") hangs: " in failure
+
+
+def test_agent_whose_socket_was_replaced_fails(agent, tmp_path):
+    with launched(agent):
+        with socket.create_server(str(tmp_path / "other.sock"), family=socket.AF_UNIX):
+            (tmp_path / "other.sock").rename(agent.socket)
+            (failure,) = diagnose(agent)
+        assert f"is not the agent's socket: process {os.getpid()} " in failure
+        assert diagnose(agent) == [f"{agent.socket} is not the agent's socket: no process listens on it"]
 
 
 def test_agent_that_has_its_lock_but_no_socket_fails(agent):

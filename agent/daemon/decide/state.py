@@ -31,7 +31,7 @@ from agent.policy.occupancy import bound_pods
 from agent.policy.reconcile.adoption import Running, recover
 from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.decide import decide, settle, start_container
-from agent.policy.reconcile.devices import are_devices_known
+from agent.policy.reconcile.devices import are_devices_known, find_unpinned_cpus
 from agent.policy.reconcile.observation import Decision, Observation, Plan, Refused
 from agent.policy.reconcile.steps import Handlers
 from agent.policy.reconcile.suspension import contain_hint_errors
@@ -521,7 +521,8 @@ def _plan_safe_steps(rules: NodeRules, state: State) -> RepairPlan:
 
 def _plan_repair(rules: NodeRules, state: State, devices: NodeDevices) -> RepairPlan:
     choices = {}
+    unpinned = find_unpinned_cpus(state, devices)
     for uid, record in state.pods.items():
         if are_devices_known(rules.managers, record.pod, devices):
-            choices[uid] = list_device_choices(rules.managers, record.pod, devices)
+            choices[uid] = list_device_choices(rules.managers, record.pod, devices, unpinned)
     return plan_repair(rules.managers, state.grants, state.pods, rules.policy_change_since(state), choices)

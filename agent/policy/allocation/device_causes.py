@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import reduce
 from operator import and_
 
 from agent.model.accelerators import is_accelerator, select_accelerators
-from agent.model.cpuset import CPUSet, NodeMask, format_list, union_of
+from agent.model.cpuset import CPUSet, NodeMask, format_list, union, union_of
 from agent.model.device_counts import CountedDevices, combine_devices, select_devices
 from agent.model.plurals import join_names
 from agent.model.pod import Pod
-from agent.model.podresources import DeviceNodes
+from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import Blocks, Grants, PodRecord, nodes_of
+from agent.policy.allocation.demands import POD_SHARED_POOL, count_slices, find_demands, serve_demands
+from agent.policy.allocation.locality import find_division
+from agent.policy.cpumanager.division import grow_like
 from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import best_memory_hint
 from agent.policy.memorymanager.static import release
@@ -51,6 +55,38 @@ def explain_remote_devices(managers: Managers, pod: Pod, cpus: CPUSet, devices: 
     return ""
 
 
+def explain_competition(managers: Managers, grants: Grants, pod: Pod, devices: PodDevices, container: str) -> str:
+    """Return why the pod's other containers would leave this one too few local CPUs even on an empty node; else ""."""
+    requests = exclusive_requests(pod, managers.gates)
+    sizes = requests.cpus
+    is_pod_level = pod.uid in grants.cpu.pod_entries
+    if is_pod_level:
+        sizes = count_slices(pod, sizes, requests.pod_cpus)
+    name = container if container in sizes else POD_SHARED_POOL
+    if name == POD_SHARED_POOL and is_pod_level:
+        for other in devices.containers.keys() - sizes.keys():
+            if find_division(managers, devices, other) != find_division(managers, devices, container):
+                return "it shares its CPUs with a container that has other devices: request whole CPUs for each"
+    demands = find_demands(managers, devices, pod, sizes)
+    if (manager := managers.cpu) is None or name not in demands or len(demands) < 2:
+        return ""
+    served = serve_demands(manager, demands, manager.usable(manager.allocatable), {})
+    model = union(served.values())
+    for other, demand in demands.items():
+        cpus, division = served[other], demand.division
+        is_short = cpus - division.local or not all(cpus & region for region in division.gpus)
+        is_full = any(
+            manager.usable(manager.allocatable & region) <= model for region in (*division.gpus, division.local)
+        )
+        if is_short and is_full and division.local & demands[name].division.local:
+            return "the pod's containers together request more CPUs than are beside these devices: request fewer"
+    cores = grow_like(manager, model, [manager.allocatable], CPUSet(), len(manager.allocatable))
+    if is_pod_level and len(cores) > requests.pod_cpus:
+        threads = manager.allocation_granularity
+        return f"containers on different NUMA nodes cannot share a core: request a multiple of {threads} CPUs for each"
+    return ""
+
+
 def describe_remote_memory(
     managers: Managers,
     grants: Grants,
@@ -60,20 +96,41 @@ def describe_remote_memory(
     devices: DeviceNodes,
     pods: Mapping[str, PodRecord],
 ) -> str:
-    """Describe pinned memory that lacks a NUMA node with both GPUs and CPUs of its container, and the cause; else ""."""
+    """Describe pinned memory that lacks a NUMA node of a GPU container's CPUs or, without any, of its GPUs; else ""."""
     machine = managers.machine
     own = nodes_of(memory)
-    usable = machine.nodes_with_memory
-    if cpus:
-        usable &= numa_nodes_of(machine.topology, cpus) or 0
-    gpus = select_devices(select_accelerators(devices), usable).counts
-    if not own or all(mask & own for mask in gpus):
+    gpus = select_devices(select_accelerators(devices), machine.numa_mask).counts
+    cpu_nodes = numa_nodes_of(machine.topology, cpus) or 0
+    wanted = (cpu_nodes or union_of(gpus)) & machine.nodes_with_memory
+    remote = cpu_nodes & ~own if cpus else union_of(mask for mask in gpus if not mask & own)
+    if not own or not gpus or not remote & wanted:
         return ""
-    wanted = union_of(gpus) & usable
     cause = _explain_remote_memory(managers, grants, uid, memory, wanted, pods)
     names = ", ".join(sorted(filter(is_accelerator, devices)))
     described = describe_devices(names, CountedDevices(gpus))
+    if cpu_nodes & ~union_of(gpus):
+        described += f" and CPUs on NUMA node {format_list(cpu_nodes)}"
     return f"has {described}, but is allocated memory on NUMA node {format_list(own)} ({cause})"
+
+
+def explain_wide_memory(grants: Grants, uid: str, nodes: NodeMask, pods: Mapping[str, PodRecord]) -> str:
+    """Return the cause if a container's memory is in one group of NUMA nodes with that of others; else ""."""
+    if nodes.bit_count() < 2:
+        return ""
+    members = [
+        other for other in grants.holders if other != uid and nodes_of(charged_blocks(grants.memory, other)) & nodes
+    ]
+    if members:
+        owners = _name_pods(members, pods)
+        return f"the memory of {owners} makes these nodes one group: recreate this pod once that memory is released"
+    if sum(nodes_of(blocks) == nodes for blocks in grants.memory.entries.get(uid, {}).values()) > 1:
+        return "the pod's containers share one group of nodes: run this one in a pod of its own"
+    return ""
+
+
+def _name_pods(uids: Iterable[str], pods: Mapping[str, PodRecord]) -> str:
+    names = sorted(pods[uid].pod.namespaced_name for uid in uids if uid in pods)
+    return join_names(names, _MAX_LISTED_PODS) if names else "another pod"
 
 
 def _explain_remote_memory(
@@ -88,10 +145,7 @@ def _explain_remote_memory(
         state.assignments and wanted & ~state.cells for node, state in without_pod.items() if wanted >> node & 1
     ):
         return "too little memory is free there"
-    names = sorted(
-        pods[other].pod.namespaced_name for other in _list_conflicting_pods(grants, uid, wanted) if other in pods
-    )
-    owners = join_names(names, _MAX_LISTED_PODS) if names else "another pod"
+    owners = _name_pods(_list_conflicting_pods(grants, uid, wanted), pods)
     return f"the memory of {owners} is pinned to only some of these nodes: start this pod first"
 
 

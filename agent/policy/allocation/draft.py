@@ -5,23 +5,28 @@ A draft exists only during one call of `agent.policy.allocation.scopes.admit`. A
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
+from agent.model.derived import without_keys
 from agent.model.pod import CPU, MEMORY, ContainerKind, Pod, most_at_once
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
 from agent.policy.allocation import locality
+from agent.policy.allocation.demands import count_slices, find_cpus_of_others, find_demands, serve_demands
 from agent.policy.allocation.misalignment import Situation, anchors, misalignment
 from agent.policy.allocation.result import MergeStep
+from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
-from agent.policy.cpumanager.division import grow_divided
+from agent.policy.cpumanager.division import grow_divided, grow_like
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers, PlacementHint
-from agent.policy.memorymanager.placement import check_page_sizes
+from agent.policy.memorymanager.placement import check_page_sizes, has_free
+from agent.policy.peak import list_init_containers
 from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityError
 from agent.policy.topologymanager.devices import numa_nodes_of_devices
 from agent.policy.topologymanager.hints import Hint, ProviderHints
@@ -80,6 +85,8 @@ class AdmissionDraft:
                 (kind, self._peak_request_from_cpu_pool(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
             ]
         free, reusable = self.shared - manager.reserved, self.filter_by_cpu_kind(self.cpu_reuse, container)
+        of_others = self._find_cpus_of_others(container, count)
+        free, reusable = free - of_others, reusable - of_others
         by_socket = manager.options.align_by_socket
         hints = cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)
         if not manager.searches_cores:
@@ -91,6 +98,23 @@ class AdmissionDraft:
             return cores_suffice(manager.topology, cores if counts is None else cores & near, requests, near)
 
         return {"cpu": filter_cpu_hints(manager.topology, hints, suffices)}
+
+    def _competes_with_others(self, container: str) -> bool:
+        """Return whether the container runs beside another that has devices."""
+        if self.devices is None or not self.devices.containers.keys() - {container}:
+            return False
+        return container not in ("", *list_init_containers(self.pod))
+
+    def _find_cpus_of_others(self, container: str, count: int) -> CPUSet:
+        """Return the CPUs that the pod's later containers need beside their devices."""
+        assert self.managers.cpu is not None
+        if not self._competes_with_others(container):
+            return CPUSet()
+        pending = without_keys(exclusive_requests(self.pod, self.managers.gates).cpus, self.cpus)
+        sizes = {name: size for name, size in pending.items() if self.kinds.get(name) == self.kinds.get(container)}
+        demands = find_demands(self.managers, self.devices, self.pod, sizes)
+        free = self.filter_by_cpu_kind(self.shared | self.cpu_reuse, container)
+        return find_cpus_of_others(self.managers.cpu, demands, free, {}, container, count)
 
     def _core_requests(self, count: int, container: str | None) -> list[CoreRequest]:
         """Return the requests of the containers that have no CPUs yet, or, if `container` is "", the pod-level request."""
@@ -130,7 +154,7 @@ class AdmissionDraft:
         Raises TopologyAffinityError if the topology policy rejects the merged hint.
         """
         managers = self.managers
-        rank = self._build_tie_breaker(providers, asked)
+        rank = self._build_tie_breaker(container, providers, asked)
         merged = merge(
             managers.machine.numa_mask, managers.machine.distances, managers.topology, providers, self.numa_order, rank
         )
@@ -146,25 +170,39 @@ class AdmissionDraft:
         return merged.best
 
     def _build_tie_breaker(
-        self, providers: Sequence[ProviderHints], asked: Mapping[str, int]
+        self, container: str, providers: Sequence[ProviderHints], asked: Mapping[str, int]
     ) -> Callable[[NodeMask], tuple[int, ...]] | None:
         """Return the key for equally good NUMA nodes: the scheduler's prediction, devices, and the allocation strategy."""
         policy = self.managers.topology
         has_strategy = policy.strategy is not AllocationStrategy.NONE
         unused = self._find_unused_prediction()
         devices = self.devices or PodDevices()
-        if not (unused or has_strategy or devices.unpinned or devices.claimed_nodes):
+        scarce = self._find_scarce_memory(container)
+        if not (scarce or unused or has_strategy or devices.unpinned or devices.claimed_nodes):
             return None
         utilizations = self._find_utilizations(providers) if has_strategy else {}
 
         def rank(nodes: NodeMask) -> tuple[int, ...]:
             return (
+                (nodes & scarce).bit_count(),
                 *rank_by_prediction(unused, asked, nodes),
                 *locality.rank_by_devices(self.managers, devices, self.shared_pool, nodes, asked.get(CPU, 0)),
                 rank_by_strategy(policy, utilizations, nodes),
             )
 
         return rank
+
+    def _find_scarce_memory(self, container: str) -> NodeMask:
+        """Return the NUMA nodes on which this container would take the memory that later ones need beside their devices."""
+        if self.managers.memory is None or not self._competes_with_others(container):
+            return 0
+        requests = exclusive_requests(self.pod, self.managers.gates).memory
+        needed: dict[NodeMask, Counter[str]] = {}
+        for name, request in without_keys(requests, [container, *self.memory]).items():
+            own = locality.find_followed_devices(self.managers, self.devices, name)
+            if nodes := locality.find_gpu_nodes(self.managers.machine, own) or numa_nodes_of_devices(own):
+                needed.setdefault(nodes, Counter(requests.get(container, {}))).update(request)
+        return union_of(nodes for nodes, request in needed.items() if not has_free(self.machine, request, nodes))
 
     def _find_unused_prediction(self) -> PredictedAmounts:
         """Return the predicted amounts, less those of the app containers and sidecars that are already aligned."""
@@ -209,15 +247,21 @@ class AdmissionDraft:
         searches = self.managers.cpu.searches_cores
         # The kubelet's check does not count reusable CPUs.
         cpu_static.check_physical_cpus(self.managers.cpu, free | reusable if searches else free, count)
-        if divided := self._pick_beside_devices(free | reusable, count, affinity, container):
-            return divided
-        free = self._leave_room_for_unpinned(free, count, affinity)
+        manager = self.managers.cpu
+        of_others = self._find_cpus_of_others(container, count)
         requests = self._core_requests(count, container) if searches else []
         forced = affinity.affinity.bit_count() if affinity.affinity and devices else 0
-        try:
+
+        def choose(avoided: CPUSet) -> CPUSet:
+            shared, own = free - of_others - avoided, reusable - of_others
+            if divided := self._pick_beside_devices(shared | own, count, affinity, container):
+                return divided
             return cpu_static.allocate(
-                self.managers.cpu, free, count, affinity.affinity, reusable, min_numa_nodes=forced, requests=requests
+                manager, shared, count, affinity.affinity, own, min_numa_nodes=forced, requests=requests
             )
+
+        try:
+            return leave_room(self.managers, self.devices, container, self.shared_pool, affinity, choose)
         except NotEnoughCPUs as error:
             taken = count - error.requested  # the kubelet's text omits the CPUs that were found within the affinity
             note = f"; in total: requested={count}, available={error.available + taken}" if taken else ""
@@ -236,33 +280,12 @@ class AdmissionDraft:
             free &= cpu_static.affine_cpus(manager, nodes)
         held = CPUSet()
         if not container:  # the slices of a pod-level allocation need room beside their own devices
-            slices = exclusive_requests(self.pod, self.managers.gates).cpus
-            for member in self.pod.containers:
-                own = locality.find_division(self.managers, self.devices, member.name)
-                size = slices.get(member.name, 0)
-                if manager.options.full_pcpus_only:  # round up, because only the pod's total must be whole cores
-                    size += -size % manager.topology.cpus_per_core
-                size = min(size, count - len(held))
-                if own is not None and own != division and member.kind is not ContainerKind.INIT:
-                    held |= grow_divided(manager, own, free - held, CPUSet(), size) or CPUSet()
-        usual = grow_divided(manager, division, free, held, count)
-        if usual is None or self.devices is None or not self.devices.unpinned:
-            return usual
-        spared = locality.find_spared_cpus(manager, self.shared_pool, self.devices.unpinned) - union(division.gpus)
-        other = grow_divided(manager, division, free - spared, held, count)
-        if other is None or any(len(other & region) != len(usual & region) for region in division.others):
-            return usual
-        return min(other, usual, key=lambda cpus: (cpu_static.numa_nodes_of(manager.topology, cpus) or 0).bit_count())
-
-    def _leave_room_for_unpinned(self, free: CPUSet, count: int, affinity: Hint) -> CPUSet:
-        """Return the free CPUs for a request that spans NUMA nodes. Packing would otherwise fill one of them completely."""
-        manager = self.managers.cpu
-        nodes = affinity.affinity or 0
-        if manager is None or self.devices is None or nodes.bit_count() < 2:
-            return free
-        rest = free - locality.find_spared_cpus(manager, self.shared_pool, self.devices.unpinned)
-        room = manager.usable(rest - manager.reserved) & cpu_static.cpus_of_numa_nodes(manager, nodes)
-        return rest if len(room) >= count else free
+            sizes = count_slices(self.pod, exclusive_requests(self.pod, self.managers.gates).cpus, count)
+            demands = find_demands(self.managers, self.devices, self.pod, sizes)
+            if any(demand.division != division for demand in demands.values()):
+                slices = serve_demands(manager, demands, manager.usable(free - manager.reserved), {})
+                held = grow_like(manager, union(slices.values()), [free], held, count)
+        return grow_divided(manager, division, free, held, count)
 
     def follow_devices(self, container: str, cpus: CPUSet, request: Mapping[str, int] | None, merged: Hint) -> Hint:
         """Return the affinity for the memory of a container, or of the pod (""), that has got these CPUs, and record it."""

@@ -6,17 +6,15 @@ that is not preferred says nothing about them: it has the lowest IDs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from agent.model.accelerators import select_accelerators
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union, union_of
 from agent.model.device_counts import combine_devices, count_by_nodes
 from agent.model.machine import Machine
-from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import DeviceNodes, PodDevices
-from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.division import Division
-from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import best_memory_hint
 from agent.policy.memorymanager.static import MachineState, Request, Reusable
@@ -83,21 +81,6 @@ def find_division(managers: Managers, devices: PodDevices | None, container: str
     return Division(gpus, tuple(others.values()))
 
 
-def find_slice_divisions(managers: Managers, devices: PodDevices | None, pod: Pod) -> dict[str, Division]:
-    """Return the divisions of the app containers and sidecars that have devices of their own.
-
-    They choose among the CPUs of a pod-level allocation in this order: those with GPUs on the fewest NUMA nodes first.
-    """
-    if devices is None:
-        return {}
-    divisions = {}
-    for container in pod.containers:
-        own = PodDevices({container.name: devices.containers.get(container.name, {})})
-        if container.kind is not ContainerKind.INIT and (division := find_division(managers, own, container.name)):
-            divisions[container.name] = division
-    return dict(sorted(divisions.items(), key=lambda item: (not item[1].gpus, len(item[1].gpus))))
-
-
 def find_memory_group(managers: Managers, devices: PodDevices, nodes: NodeMask) -> NodeMask:
     """Return `nodes` with those of each divided container of the pod that overlaps them.
 
@@ -127,15 +110,6 @@ def choose_memory_nodes(
             chosen |= 1 << node
             fitting = hint.affinity or 0
     return fitting
-
-
-def find_spared_cpus(manager: CPUManager, shared_pool: CPUSet, unpinned: Mapping[int, int]) -> CPUSet:
-    """Return cores of the shared pool that stand for the requests of unpinned containers; see `PodDevices.unpinned`."""
-    spared = CPUSet()
-    for node, count in unpinned.items():
-        free = (shared_pool - manager.reserved) & CPUSet(manager.topology.numa_masks.get(node, 0))
-        spared |= take_cpus(manager.topology, free, min(count, len(free)), manager.pick)
-    return manager.topology.whole_cores_of(spared) if manager.options.full_pcpus_only else spared
 
 
 def rank_by_devices(

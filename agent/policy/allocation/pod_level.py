@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks
+from agent.policy.allocation.demands import choose_slices, count_slices
 from agent.policy.allocation.draft import AdmissionDraft
-from agent.policy.allocation.locality import find_division, find_slice_divisions
+from agent.policy.allocation.locality import find_division
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.division import grow_slice
 from agent.policy.cpumanager.static import CPUManager
@@ -82,31 +83,21 @@ def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: 
 
 
 def _choose_slices_beside_devices(draft: AdmissionDraft, slices: Mapping[str, int]) -> dict[str, CPUSet]:
-    """Return the slices of a pod with devices. Containers with devices choose first, also for the pod shared pool ("")."""
+    """Return the slices of a pod with devices."""
     managers, pod = draft.managers, draft.pod
     manager, whole = managers.cpu, find_division(managers, draft.devices, "")
     if manager is None or whole is None:
         return {}
-
-    def take(name: str, free: CPUSet, count: int) -> CPUSet:
-        division = find_division(managers, draft.devices, name) or whole
-        return grow_slice(manager, division, free, CPUSet(), count) or CPUSet()
-
-    owners = find_slice_divisions(managers, draft.devices, pod)
-    exclusive = [container for container in pod.containers if container.name in slices]
-    lasting = {member.name: slices[member.name] for member in exclusive if member.kind is not ContainerKind.INIT}
-    sizes = {name: slices[name] for name in owners if name in slices}
-    if len(sizes) < len(owners):
-        sizes[""] = len(draft.pod_cpus) - sum(lasting.values())
-    chosen: dict[str, CPUSet] = {}
-    for name, count in (sizes | lasting).items():
-        chosen[name] = take(name, draft.pod_cpus - union(chosen.values()), count)
+    sizes = count_slices(pod, slices, len(draft.pod_cpus))
+    chosen = choose_slices(managers, draft.devices, pod, sizes, draft.pod_cpus, {})
     free = draft.pod_cpus
-    for container in exclusive:
-        if container.kind is ContainerKind.INIT:
-            chosen[container.name] = take(container.name, free, slices[container.name])
-        else:
-            free -= chosen[container.name]
+    for container in pod.containers:
+        name = container.name
+        if name in sizes:
+            free -= chosen[name]
+        elif name in slices:  # an init container
+            division = find_division(managers, draft.devices, name) or whole
+            chosen[name] = grow_slice(manager, division, free, CPUSet(), slices[name]) or CPUSet()
     return chosen
 
 
@@ -135,7 +126,7 @@ def slice_cpus(
                 entries[container.name] = pool
             continue
         cpus = take_cpus(manager.topology, pool, count, manager.pick)
-        if chosen and chosen[container.name] and chosen[container.name] <= pool:
+        if chosen and len(chosen[container.name]) == count and chosen[container.name] <= pool:
             cpus = chosen[container.name]
         entries[container.name] = cpus
         if container.kind is not ContainerKind.INIT:

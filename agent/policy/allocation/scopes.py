@@ -16,6 +16,7 @@ from agent.model.plurals import format_count
 from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft, find_prediction
+from agent.policy.allocation.gpu_memory import extend_memory
 from agent.policy.allocation.locality import sort_by_devices
 from agent.policy.allocation.pod_level import admit_pod_level
 from agent.policy.allocation.result import AdmissionResult
@@ -90,7 +91,8 @@ def _admit_beside_devices(
         return _admit_in_any_order(managers, grants, pod, asked, hints_alone)
     beside = _admit_in_any_order(managers, grants, pod, asked, devices)
     if beside.admitted and not is_strict:
-        return beside
+        after, affinities = extend_memory(managers, beside.grants, pod.uid, source)
+        return replace(beside, grants=after, affinities={**beside.affinities, **affinities})
     plain = _admit_in_any_order(managers, grants, pod, asked, hints_alone)
     return beside if beside.admitted and plain.admitted else plain
 

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from math import ceil
 
 from agent.model.accelerators import is_accelerator, select_accelerators
-from agent.model.cpuset import node_ids
+from agent.model.cpuset import CPUSet, node_ids, union
 from agent.model.device_counts import CountedDevices, count_by_nodes, select_devices
 from agent.model.pod import CPU, Container, ContainerKind, Pod
-from agent.model.podresources import DeviceNodes, UnpinnedCPUs
+from agent.model.podresources import DeviceNodes, PodDevices, UnpinnedCPUs
 from agent.model.state import Grants
-from agent.policy.cpumanager.static import cpus_of_numa_nodes
+from agent.policy.allocation.locality import find_division
+from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
+from agent.policy.cpumanager.division import Division
+from agent.policy.cpumanager.static import CPUManager, affine_cpus, cpus_of_numa_nodes
 from agent.policy.managers import Managers
+from agent.policy.refusal import SMTAlignmentError
 from agent.policy.topologymanager.devices import describe_devices
+from agent.policy.topologymanager.hints import Hint
 
 
 def count_unpinned_cpus(grants: Grants, pod: Pod, devices: Mapping[str, DeviceNodes]) -> dict[int, int]:
@@ -38,6 +44,62 @@ def sum_unpinned_cpus(by_pod: UnpinnedCPUs) -> dict[int, int]:
     for counts in by_pod.values():
         total.update(counts)
     return dict(total)
+
+
+def leave_room(
+    managers: Managers,
+    devices: PodDevices | None,
+    container: str,
+    pool: CPUSet,
+    affinity: Hint | None,
+    choose: Callable[[CPUSet], CPUSet],
+) -> CPUSet:
+    """Return the usual cpuset of a container, or of the pod (""), or an equally good one that leaves unpinned pods more.
+
+    pool: the CPUs that are in the shared pool afterwards, unless they are chosen.
+    choose: returns the cpuset, given the CPUs to avoid. Its errors are raised only for the usual one.
+    """
+    usual = choose(CPUSet())
+    manager = managers.cpu
+    if manager is None or devices is None or not devices.unpinned or not managers.follows_devices:
+        return usual
+    pool -= manager.reserved | manager.isolated
+    division = find_division(managers, devices, container) or Division({}, ())
+    needs = {}
+    for node, count in devices.unpinned.items():
+        local = pool & cpus_of_numa_nodes(manager, 1 << node)
+        if local and not local & union(division.gpus):
+            needs[local] = min(count, len(local))
+
+    def count_lacking(cpus: CPUSet) -> int:
+        return sum(max(count - len(local - cpus), 0) for local, count in needs.items())
+
+    if not count_lacking(usual):
+        return usual
+    spared = CPUSet()
+    for local, count in needs.items():
+        unused = take_cpus(manager.topology, local - usual, min(count, len(local - usual)), manager.pick)
+        spared |= unused | take_cpus(manager.topology, local & usual, count - len(unused), manager.pick)
+    # Packing begins with the fullest NUMA node, so sparing only a part of one can add a node.
+    for avoided in (manager.topology.whole_cores_of(spared), union(needs)):
+        with suppress(NotEnoughCPUs, SMTAlignmentError):
+            other = choose(avoided)
+            if count_lacking(other) < count_lacking(usual) and _is_as_good(manager, division, affinity, other, usual):
+                return other
+    return usual
+
+
+def _is_as_good(manager: CPUManager, division: Division, affinity: Hint | None, other: CPUSet, usual: CPUSet) -> bool:
+    regions = [manager.topology.all, *division.gpus, *division.others]
+    has_devices = bool(division.gpus or division.others)
+    if affinity is not None and affinity.affinity and (affinity.preferred or not has_devices):
+        regions.append(affine_cpus(manager, affinity.affinity))
+    if any(len(other & region) != len(usual & region) for region in regions):
+        return False
+    for masks in (manager.topology.numa_masks.values(), manager.topology.socket_masks.values()):
+        if sum(bool(mask & other.mask) for mask in masks) > sum(bool(mask & usual.mask) for mask in masks):
+            return False
+    return True
 
 
 def describe_stranded_gpus(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.growth import grow, shrink, with_held_siblings
 from agent.policy.cpumanager.static import CPUManager
@@ -22,6 +22,11 @@ class Division:
 
     gpus: Mapping[CPUSet, int]  # the regions that have its GPUs, and how many
     others: tuple[CPUSet, ...]  # the rest of the machine: first beside its other devices, then by distance
+
+    @property
+    def local(self) -> CPUSet:
+        """The CPUs beside its GPUs or, without any, beside its other devices."""
+        return union(self.gpus) or self.others[0]
 
 
 def count_by_region(
@@ -78,8 +83,31 @@ def grow_divided(manager: CPUManager, division: Division, free: CPUSet, held: CP
 
 def grow_slice(manager: CPUManager, division: Division, free: CPUSet, held: CPUSet, total: int) -> CPUSet | None:
     """Return the result of `grow_divided` within a pod-level allocation, whose slices can share a core."""
-    any_threads = replace(manager, options=replace(manager.options, full_pcpus_only=False))
-    return grow_divided(any_threads, division, free, held, total)
+    return grow_divided(with_any_threads(manager), division, free, held, total)
+
+
+def with_any_threads(manager: CPUManager) -> CPUManager:
+    """Return the manager without full-pcpus-only."""
+    return replace(manager, options=replace(manager.options, full_pcpus_only=False))
+
+
+def grow_like(manager: CPUManager, model: CPUSet, pools: Sequence[CPUSet], held: CPUSet, most: int) -> CPUSet:
+    """Grow a cpuset until it has as many CPUs on each NUMA node as `model`, or `most` in all.
+
+    With full-pcpus-only, each number is rounded up. The largest part bears any shortage.
+
+    pools: the free CPUs, best first.
+    """
+    for node in sorted(map(CPUSet, manager.topology.numa_masks.values()), key=lambda node: len(node & model)):
+        wanted = len(model & node)
+        wanted += -wanted % manager.allocation_granularity
+        for pool in pools if wanted else ():
+            own = held & node
+            room = manager.usable((pool & node) - held - manager.reserved)
+            count = min(wanted - len(own), len(room), most - len(held))
+            if count > 0:
+                held |= grow_divided(manager, Division({}, (node,)), room, own, len(own) + count) or own
+    return held
 
 
 def _narrow_to_one_node(manager: CPUManager, free: CPUSet, count: int) -> CPUSet:

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
+from agent.model.derived import without_key
 from agent.model.pod import ContainerKind, Pod
-from agent.model.podresources import NodeDevices, PodDevices
+from agent.model.podresources import NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.policy.allocation.locality import find_gpu_nodes
 from agent.policy.allocation.result import AdmissionResult
@@ -22,6 +23,7 @@ from agent.policy.reconcile.devices import (
     is_beside_devices,
     with_claimed_devices,
     with_local_devices,
+    with_unpinned_cpus,
 )
 from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
 from agent.policy.topologymanager.options import TopologyScope
@@ -37,11 +39,14 @@ def find_claim_hints(managers: Managers, pod: Pod, devices: NodeDevices) -> PodD
     return with_claimed_devices(pod, devices, once=managers.effective_scope is TopologyScope.POD)
 
 
-def list_device_choices(managers: Managers, pod: Pod, devices: NodeDevices) -> list[PodDevices | None]:
+def list_device_choices(
+    managers: Managers, pod: Pod, devices: NodeDevices, unpinned: UnpinnedCPUs | None = None
+) -> list[PodDevices | None]:
     """Return the devices beside which to try an admitted pod in turn: with its claimed ones, if any, and then without."""
     from_plugins = devices_for_admission(pod, devices) if managers.aligned else None
     with_claims = find_claim_hints(managers, pod, devices)
-    return [from_plugins] if with_claims is None else [with_claims, from_plugins]
+    choices = [from_plugins] if with_claims is None else [with_claims, from_plugins]
+    return [with_unpinned_cpus(choice, without_key(unpinned or {}, pod.uid)) for choice in choices]
 
 
 def admit_beside_claims(

@@ -22,7 +22,12 @@ from agent.model.problems import describe_failure
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
 from agent.policy.admission.device_preferences import add_misalignment_advice
-from agent.policy.allocation.device_causes import describe_remote_memory, explain_remote_devices
+from agent.policy.allocation.device_causes import (
+    describe_remote_memory,
+    explain_competition,
+    explain_remote_devices,
+    explain_wide_memory,
+)
 from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus, describe_stranded_gpus, sum_unpinned_cpus
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import exclusive_requests_in_scope
@@ -294,8 +299,13 @@ def explain_misalignment(
         if text := describe_remote_memory(managers, grants, pod.uid, cpus, memory, held, pods):
             others.append(f"container {name} {text}")
             compared = Grants(grants.cpu)  # so that the memory is described only once
-        if text := describe_misalignment(managers, compared, pod.uid, PodDevices({name: held}, devices.allocatable)):
+        own = PodDevices({name: held}, devices.allocatable)
+        if text := describe_misalignment(managers, compared, pod.uid, own):
             cause = explain_remote_devices(managers, pod, cpus, held)
+            if describe_misalignment(managers, Grants(grants.cpu), pod.uid, own):
+                cause = cause or explain_competition(managers, grants, pod, devices, name)
+            else:  # only its memory is remote
+                cause = explain_wide_memory(grants, pod.uid, nodes_of(memory), pods) or cause
             remote.append(f"{text} ({cause})" if cause else text)
     others += describe_stranded_gpus(managers, grants, pod, devices.containers)
     return "; ".join(filter(None, (add_misalignment_advice(managers, pod, "; ".join(remote)), *others)))
@@ -332,7 +342,7 @@ def _describe_misaligned_devices(
                 f"container {container} has {describe_devices(resource, far)}, "
                 f"but is allocated {what} on NUMA node {format_list(nodes)}"
             )
-        elif is_driver_name(resource) and _has_needless_remote_memory(managers, grants, cpus, memory, device_nodes):
+        elif is_driver_name(resource) and _has_needless_remote_memory(managers, grants, uid, container, device_nodes):
             yield (
                 f"container {container} has {describe_devices(resource, masks)}, "
                 f"but is allocated memory on NUMA node {format_list(nodes_of(memory))}"
@@ -346,14 +356,16 @@ def is_beside_devices(managers: Managers, grants: Grants, uid: str, container: s
     return not (
         (nodes and not nodes & numa_nodes_of_devices(device_nodes))
         or _has_needless_remote_cpus(managers, cpus, device_nodes)
-        or _has_needless_remote_memory(managers, grants, cpus, _pinned_memory(grants, uid, container), device_nodes)
+        or _has_needless_remote_memory(managers, grants, uid, container, device_nodes)
     )
 
 
 def _has_needless_remote_memory(
-    managers: Managers, grants: Grants, cpus: CPUSet, memory: Blocks, device_nodes: DeviceNodes
+    managers: Managers, grants: Grants, uid: str, container: str, device_nodes: DeviceNodes
 ) -> bool:
     """Return whether some of the memory is beside no device and no CPU, although their NUMA nodes are large enough."""
+    memory = _pinned_memory(grants, uid, container)
+    cpus = grants.cpu.pod_entries.get(uid) or _exclusive_cpus(grants, uid, container)  # a slice uses the pod's memory
     beside = numa_nodes_of_devices(device_nodes) | (numa_nodes_of(managers.machine.topology, cpus) or 0)
     tables = [numa.memory for node, numa in grants.memory.machine.items() if beside >> node & 1]
     return bool(nodes_of(memory) & ~beside) and all(

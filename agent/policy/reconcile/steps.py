@@ -205,6 +205,11 @@ class Reconciliation:
         devices = with_claimed_nodes(self.managers, pod, self.seen.devices, devices)
         return with_unpinned_cpus(devices, find_unpinned_cpus(self.state, self.seen.devices))
 
+    def list_device_choices(self, pod: Pod) -> list[PodDevices | None]:
+        """Return the devices beside which to try the resize or the replacement of a pod's allocation in turn."""
+        devices = self.seen.devices
+        return list_device_choices(self.managers, pod, devices, find_unpinned_cpus(self.state, devices))
+
     def describe_admission(self, event: DecisionKind, pod: Pod, result: AdmissionResult) -> Decision:
         """Return a decision with the inputs that a replay of the admission needs."""
         claimed = self.seen.devices.claims.get(pod.uid, NO_CLAIMS).devices
@@ -436,7 +441,7 @@ def replace_lost(run: Reconciliation, *, retry: bool) -> None:
         if not needs_new_allocation(run.state.grants, record) or is_released_by_resize:
             continue
         if not admitted_by_kubelet(record.source) or are_devices_known(run.managers, record.pod, run.seen.devices):
-            devices[uid] = list_device_choices(run.managers, record.pod, run.seen.devices)
+            devices[uid] = run.list_device_choices(record.pod)
             has_devices |= uid in run.seen.devices.claims or requests_extended_resources(record.pod)
     if not devices or run.seen.paused or not (retry or has_devices):
         return
@@ -518,7 +523,7 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
         run.obstacles[pod.uid] = Difference(Reason.RESIZE_SHORT, PAUSED_MESSAGE)
     else:
         free = run.free_for(record)
-        devices, *without_claims = list_device_choices(managers, pod, run.seen.devices)
+        devices, *without_claims = run.list_device_choices(pod)
         devices = assume_unknown_gpus(managers, grants, pod, run.seen.devices) or devices
         adjusted, rejection = resize_granted(managers, free, record, devices)
         if rejection is not None and without_claims:

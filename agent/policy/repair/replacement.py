@@ -23,6 +23,7 @@ from agent.model.state import (
     State,
 )
 from agent.policy.admission.pod import admit_pod
+from agent.policy.allocation.gpu_memory import extend_memory
 from agent.policy.differences import SHORTAGE_REASONS, Difference, Reason, find_differences, with_own_core_rule
 from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove_all
 from agent.policy.managers import Managers
@@ -68,6 +69,7 @@ def replace_allocations(
         if lost and all(loss.cpus for loss in lost):
             trial = _replace_cpus(managers, state, {uid: union(loss.cpus for loss in lost)}, devices, may_spread=False)
             if _is_aligned_without_loss(managers, state, trial, uid):
+                trial = _extend_memory(managers, trial, uid, devices)
                 state = _with_record(trial, replace(trial.pods[uid], first=FirstGrant.of(trial.grants, uid)))
                 continue
         moving.append(uid)
@@ -83,6 +85,7 @@ def repair_allocations(managers: Managers, state: State, losses: Losses, devices
     active = [uid for uid in degraded if state.pods[uid].phase is not PodPhase.TERMINATING]
     lost = {uid: union(loss.cpus for loss in own) for uid, own in losses.items()}
     homeless = [uid for uid in active if not _can_stay(managers, state, uid, lost.get(uid, CPUSet()), devices)]
+    before = state.grants.cpu
     state = _replace_cpus(managers, state, lost, devices, may_spread=True)
     # A resize that merely waits for room is left to the reconciliation, which serves the pods by priority.
     short = [uid for uid in degraded if uid in losses or state.pods[uid].degraded_reason in SHORTAGE_REASONS]
@@ -99,6 +102,9 @@ def repair_allocations(managers: Managers, state: State, losses: Losses, devices
             if reasons and (uid in homeless or reasons != {Reason.RESIZE_SHORT}):
                 moving.append(uid)
         state = _admit_again(managers, state, moving, devices)
+    for uid in active:
+        if state.grants.cpu.held_by(uid) - before.held_by(uid):
+            state = _extend_memory(managers, state, uid, devices)
     pods = {}
     for uid, record in state.pods.items():
         if Obligation.REALLOCATION in record.obligations:  # from now on, the pod moves only in another repair
@@ -125,6 +131,13 @@ def _replace_cpus(
 ) -> State:
     own = {uid: _list_devices(state.pods[uid], devices)[0] for uid in removed if uid in state.pods}
     return replace_cpus(managers, state, removed, own, may_spread=may_spread)
+
+
+def _extend_memory(managers: Managers, state: State, uid: str, devices: DeviceChoices) -> State:
+    record = state.pods[uid]
+    grants, affinities = extend_memory(managers, state.grants, uid, _list_devices(record, devices)[0])
+    record = replace(record, affinities={**record.affinities, **to_affinities(affinities)})
+    return _with_record(replace(state, grants=grants), record)
 
 
 def _align(managers: Managers, state: State, uids: Sequence[str], devices: DeviceChoices) -> State:

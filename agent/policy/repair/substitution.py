@@ -11,17 +11,18 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from agent.model.cpuset import CPUSet, NodeMask
+from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.derived import without_keys
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, ResourceRequirements
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import CPUState, FirstGrant, Grants, PodRecord, State, nodes_of
-from agent.policy.allocation.locality import find_followed_devices, find_gpu_nodes, find_slice_divisions
-from agent.policy.cpumanager.division import Division, grow_slice
+from agent.policy.allocation.demands import POD_SHARED_POOL, choose_slices, find_demands, serve_demands
+from agent.policy.allocation.locality import find_followed_devices, find_gpu_nodes
+from agent.policy.cpumanager.division import grow_like
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.differences import find_home, with_own_core_rule
-from agent.policy.eligibility import exclusive_requests
+from agent.policy.eligibility import exclusive_requests, has_slice
 from agent.policy.grants import substitute_cpus
 from agent.policy.managers import Managers
 from agent.policy.pods.cpu_preferences import granted_preferences, with_granted
@@ -40,7 +41,9 @@ class _Part:
     cpus: CPUSet  # before the replacement
     home: NodeMask  # where replacements belong
     may_spread: bool  # False for an init container, which can reuse the pod's other CPUs instead
-    devices: DeviceNodes
+    devices: PodDevices  # those of the whole pod
+    followed: DeviceNodes
+    slices: Mapping[str, CPUSet]  # of a pod-level cpuset, with the pod shared pool
 
     @property
     def manager(self) -> CPUManager:
@@ -67,7 +70,11 @@ def replace_cpus(
     if (manager := managers.cpu) is None or not any(removed.values()):
         return state
     cpu = state.grants.cpu
-    parts = {uid: list(_divide(managers, state, uid, devices.get(uid))) for uid, cpus in removed.items() if cpus}
+    parts = {
+        uid: list(_divide(managers, state, uid, devices.get(uid) or PodDevices()))
+        for uid, cpus in removed.items()
+        if cpus
+    }
     # In the working state, the parts take the place of the containers.
     entries = dict(cpu.entries)
     for uid, own in parts.items():
@@ -76,6 +83,9 @@ def replace_cpus(
     work = replace(work, default=(cpu.default | (cpu.held & manager.managed)) - work.held)
     in_order = sorted((part for own in parts.values() for part in own), key=lambda part: not part.may_spread)
     for part in in_order:
+        if beside := _find_cpus_beside_devices(work, part):
+            work = _refill(work, part, beside)
+    for part in in_order:
         work = _refill(work, part, cpus_of_numa_nodes(manager, part.home))
     for part in in_order:
         if may_spread and part.may_spread:
@@ -83,13 +93,12 @@ def replace_cpus(
     for uid, own in parts.items():
         substitutes: dict[int, int | None] = {}
         for part in own:
-            divisions = find_slice_divisions(managers, devices.get(uid), part.pod) if uid in cpu.pod_entries else {}
-            substitutes |= _pair_cpus(part, part.held(work), state.grants.cpu.entries.get(uid, {}), divisions)
+            substitutes |= _pair_cpus(part, part.held(work), state.grants.cpu.entries.get(uid, {}))
         cpu = substitute_cpus(manager, cpu, uid, substitutes)
     return replace(state, grants=replace(state.grants, cpu=cpu))
 
 
-def _divide(managers: Managers, state: State, uid: str, devices: PodDevices | None) -> Iterator[_Part]:
+def _divide(managers: Managers, state: State, uid: str, devices: PodDevices) -> Iterator[_Part]:
     grants, topology = state.grants, managers.machine.topology
     held = grants.cpu.held_by(uid)
     record = state.pods.get(uid) or PodRecord(Pod(uid, uid))
@@ -97,7 +106,12 @@ def _divide(managers: Managers, state: State, uid: str, devices: PodDevices | No
         managers = with_whole_cores(with_own_core_rule(managers, record), granted_preferences(record.pod))
     init = {container.name for container in record.pod.containers if container.kind is ContainerKind.INIT}
     cpusets = grants.cpu.entries.get(uid, {})
+    slices = {}
     if uid in grants.cpu.pod_entries:
+        for container in record.pod.containers:
+            if container.name not in init and has_slice(grants.cpu, record.pod, container):
+                slices[container.name] = cpusets[container.name]
+        slices[POD_SHARED_POOL] = held - union(slices.values())
         cpusets = {next((name for name in cpusets if name not in init), ""): held}
     seen = CPUSet()
     for name in sorted(cpusets, key=lambda name: name in init):
@@ -107,11 +121,27 @@ def _divide(managers: Managers, state: State, uid: str, devices: PodDevices | No
         if not home and name in record.affinities:
             home = record.affinities[name].nodes or 0
         followed = find_followed_devices(managers, devices, "" if uid in grants.cpu.pod_entries else name)
-        if not managers.topology.name.is_strict and cpus - topology.all:  # offline CPUs have no NUMA node
+        if not managers.topology.name.is_strict:
             home |= find_gpu_nodes(managers.machine, followed)
         if cpus - seen:
-            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init, followed)
+            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init, devices, followed, slices)
         seen |= cpus
+
+
+def _find_cpus_beside_devices(work: CPUState, part: _Part) -> CPUSet:
+    """Return the CPUs on its NUMA nodes that a part needs for its own devices, or for those of its slices."""
+    manager, held = part.manager, part.held(work)
+    before = part.slices or {part.name: part.cpus}
+    demands = find_demands(part.managers, part.devices, part.pod, {name: len(cpus) for name, cpus in before.items()})
+    if not demands:
+        return CPUSet()
+    region = cpus_of_numa_nodes(manager, part.home) & union(demand.division.local for demand in demands.values())
+    if not part.slices:
+        return region
+    free = manager.unallocated_cpus(work) & region & manager.cpu_pool_for_resize(part.cpus)
+    kept = {name: cpus & held for name, cpus in before.items()}
+    slices = serve_demands(manager, demands, manager.usable(free - manager.reserved), kept)
+    return grow_like(manager, held | union(slices.values()), [free], held, len(part.cpus))
 
 
 def _refill(work: CPUState, part: _Part, region: CPUSet) -> CPUState:
@@ -146,28 +176,23 @@ def _resize(work: CPUState, part: _Part, count: int, region: CPUSet) -> CPUState
     pod = Pod(part.pod.uid, part.pod.name, containers=tuple(containers), annotations={CPU_PREFERENCES: str(wanted)})
     managers = replace(as_best_effort(part.managers), memory=None)
     requests = replace(exclusive_requests(pod, managers.gates), memory={})
-    devices = PodDevices({part.name: part.devices})
+    devices = PodDevices({part.name: part.followed}, unpinned=part.devices.unpinned)
     return resize_freely(
         managers, Grants(work), FirstGrant(), requests, with_granted(pod, wanted), devices, region=region
     ).grants.cpu
 
 
-def _pair_cpus(
-    part: _Part, now: CPUSet, containers: Mapping[str, CPUSet], divisions: Mapping[str, Division]
-) -> dict[int, int | None]:
-    """Return the substitute of each CPU that a part has given up. A slice that has lost whole cores gets whole cores.
-
-    divisions: those of the slices with devices, which choose first.
-    """
+def _pair_cpus(part: _Part, now: CPUSet, containers: Mapping[str, CPUSet]) -> dict[int, int | None]:
+    """Return the substitute of each CPU that a part has given up. A slice that has lost whole cores gets whole cores."""
     topology = part.manager.topology
     lost, gained = part.cpus - now, now - part.cpus
     pairs: dict[int, int | None] = {}
-    for name, division in divisions.items():
-        own = containers.get(name, CPUSet())
-        if grown := grow_slice(part.manager, division, gained, own - lost, len(own)):
-            pairs.update(zip(own & lost, grown & gained, strict=True))
-            lost -= own
-            gained -= grown
+    sizes = {name: len(cpus) for name, cpus in part.slices.items()}
+    kept = {name: cpus - lost for name, cpus in part.slices.items()}
+    for name, grown in choose_slices(part.managers, part.devices, part.pod, sizes, gained, kept).items():
+        pairs.update(zip(part.slices[name] & lost, grown & gained, strict=False))
+        gained -= grown
+    lost -= CPUSet.of(pairs)
     by_container = sorted((cpus & lost for cpus in containers.values()), key=lambda cpus: (len(cpus) % 2, len(cpus)))
     old = dict.fromkeys(cpu for cpus in (*by_container, lost) for cpu in cpus)
     new = iter(sorted(gained, key=lambda cpu: topology.by_id[cpu].core))

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import Self
 
-from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_of
-from agent.policy.allocation.locality import find_division, find_followed_devices, rank_numa_nodes
+from agent.policy.allocation.demands import find_cpus_of_others, find_demands
+from agent.policy.allocation.locality import find_division, find_followed_devices, rank_by_devices, rank_numa_nodes
 from agent.policy.allocation.scopes import NO_LOCALITY, UNALIGNED
+from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager.division import grow_divided, shrink_divided
 from agent.policy.cpumanager.growth import grow, shrink
 from agent.policy.cpumanager.isolated import peak_cpu_demand_by_pool
@@ -114,12 +117,18 @@ class ResizeDraft:
             distance = sum(distances.to_nearest(node, mask) for mask in (*devices, memory) if mask)
             by_distance[distance] = by_distance.get(distance, CPUSet()) | cpus_of_numa_nodes(manager, 1 << node)
         initial = (self.initial.cpus.get(container) if container else self.initial.pod_cpus) or CPUSet()
-        preferred = [each for _, cpus in sorted(by_distance.items()) for each in (cpus & initial, cpus)]
         division = find_division(self.managers, self.devices, container)
-        divided = None
-        if division is not None and division.gpus:
-            divided = shrink_divided(manager, division, held, first, total, preferred)
-        return divided or shrink(manager, held, first, total, preferred=preferred)
+
+        def choose(avoided: CPUSet) -> CPUSet:
+            preferred: list[CPUSet] = []
+            for _, cpus in sorted(by_distance.items()):
+                preferred += dict.fromkeys([(cpus & initial) - avoided, cpus - avoided, cpus])
+            divided = None
+            if division is not None and division.gpus:
+                divided = shrink_divided(manager, division, held, first, total, preferred)
+            return divided or shrink(manager, held, first, total, preferred=preferred)
+
+        return leave_room(self.managers, self.devices, container, self.shared | held, None, choose)
 
     def give_back(self, cpus: CPUSet) -> None:
         """Release `cpus` to the shared pool, except those that are still allocated to the pod or its containers."""
@@ -127,13 +136,10 @@ class ResizeDraft:
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)
 
-    def grown(
-        self, held: CPUSet, total: int, affinity: Hint, container: str = "", slices: Mapping[str, CPUSet] | None = None
-    ) -> CPUSet:
+    def grown(self, held: CPUSet, total: int, affinity: Hint, container: str = "") -> CPUSet:
         """Grow a cpuset to `total` CPUs, using free and reusable CPUs from the same pool (ordinary or isolated).
 
         container: the container's name, or "" for the whole pod.
-        slices: those of a pod-level allocation that first get room beside their own devices.
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
@@ -145,24 +151,36 @@ class ResizeDraft:
                 held |= siblings
         check_physical_cpus(self.managers.cpu, free, total - len(held), held=len(held))
         later = [each for each in self._pending_increases(held) if each.pool == pool]
-        allowed = free
-        if self.managers.topology.name.is_strict and affinity.affinity:
-            allowed &= affine_cpus(self.managers.cpu, affinity.affinity)
-        start = held
-        for name, own in (slices or {}).items():
-            increase = min(self.asked.cpus[name] - len(own), total - len(start))
-            start |= self.grow_beside_devices(allowed - start, own, len(own) + increase, name) or own
-        result = self.grow_beside_devices(allowed, start, total, container)
-        if result is None:
-            result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity, later=later)
+        manager = self.managers.cpu
+        free -= self._find_cpus_of_others(container, free, total - len(held))
+        division = find_division(self.managers, self.devices, container)
+        allowed = self.limit_to_policy(free, affinity.affinity)
+
+        def choose(avoided: CPUSet) -> CPUSet:
+            divided = None if division is None else grow_divided(manager, division, allowed - avoided, held, total)
+            return divided or grow(manager, free - avoided, held, total - len(held), affinity.affinity, later=later)
+
+        follows_hint = division is None or self.managers.topology.name.is_strict
+        binding = affinity if affinity.preferred and follows_hint else None
+        result = leave_room(self.managers, self.devices, container, self.shared, binding, choose)
         self.shared -= result
         return result
 
-    def grow_beside_devices(self, free: CPUSet, held: CPUSet, total: int, container: str) -> CPUSet | None:
-        """Return the result of `grow_divided`; None if the container, or the pod (""), follows no devices."""
+    def limit_to_policy(self, free: CPUSet, nodes: NodeMask | None) -> CPUSet:
+        """Return the CPUs that a division may use. A strict topology policy allows only those of the affinity `nodes`."""
         assert self.managers.cpu is not None
-        division = find_division(self.managers, self.devices, container)
-        return None if division is None else grow_divided(self.managers.cpu, division, free, held, total)
+        if self.managers.topology.name.is_strict and nodes:
+            return free & affine_cpus(self.managers.cpu, nodes)
+        return free
+
+    def _find_cpus_of_others(self, container: str, free: CPUSet, count: int) -> CPUSet:
+        """Return the CPUs that the increases of other containers need beside their devices."""
+        assert self.managers.cpu is not None
+        if not container or self.managers.topology.name.is_strict:  # the hints of a strict policy decide alone
+            return CPUSet()
+        demands = find_demands(self.managers, self.devices, self.pod, self.asked.cpus)
+        held = {name: self.cpus.get(name, CPUSet()) for name in demands}
+        return find_cpus_of_others(self.managers.cpu, demands, free, held, container, count)
 
     def _pending_increases(self, excluded: CPUSet | None = None) -> list[CoreRequest]:
         """Return the CPUs that app containers and sidecars still need from the node, except the one with this cpuset."""
@@ -208,11 +226,37 @@ class ResizeDraft:
         if devices_of is not None:
             hints = device_hints(nodes, self.devices)
             devices = hints.containers.get(devices_of) if devices_of else hints.pod
-        order = list(rank_numa_nodes(managers.machine, find_followed_devices(managers, self.devices, "")))
-        merged = merge(nodes, managers.machine.distances, managers.topology, [devices, cpus, memory], order)
+        nearness = rank_numa_nodes(managers.machine, find_followed_devices(managers, self.devices, ""))
+        order, rank = list(nearness), self._build_tie_breaker(nearness)
+        merged = merge(nodes, managers.machine.distances, managers.topology, [devices, cpus, memory], order, rank)
+        if not merged.admit and devices is not None and cpus is None:
+            # The memory may predate the policy, or the knowledge of the devices. It can still grow where it is.
+            own = [blocks for name, blocks in self.memory.items() if devices_of in ("", name)]
+            in_place = merge(nodes, managers.machine.distances, managers.topology, [memory])
+            if in_place.best.affinity == union_of(map(nodes_of, own)):
+                merged = in_place
         if not merged.admit:
             raise TopologyAffinityError(NO_LOCALITY)
         return merged.best
+
+    def _build_tie_breaker(
+        self, nearness: Mapping[int, tuple[int, ...]]
+    ) -> Callable[[NodeMask], tuple[int, ...]] | None:
+        """Return the key for equally good NUMA nodes: near the pod's devices, and then away from the GPUs of unpinned pods."""
+        devices = self.devices
+        if devices is None or not devices.unpinned or not self.managers.follows_devices:
+            return None
+        total = self.peak.cpus if self.pod_cpus is None else self.asked.pod_cpus
+        increase = max(total - len(self.pod_cpus or union(self.cpus.values())), 0)
+
+        def rank(nodes: NodeMask) -> tuple[int, ...]:
+            nearest_first = sorted(nearness.get(node, ()) for node in node_ids(nodes))
+            return (
+                *chain(*nearest_first),
+                *rank_by_devices(self.managers, devices, self.shared_cpu_pool, nodes, increase),
+            )
+
+        return rank
 
     def cpu_provider(self, held: CPUSet, total: int, *, of_containers: bool = False) -> ProviderHints:
         """Return the topology hints for resizing a cpuset to `total` CPUs.

@@ -16,6 +16,7 @@ from agent.model.derived import without_key
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import CPUState, Grants, Obligation, PodRecord, nodes_of
+from agent.policy.allocation.gpu_memory import extend_memory
 from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.differences import find_obligations, find_requests, list_units, with_own_core_rule
@@ -59,10 +60,15 @@ def resize_granted(
     Returns the allocations afterwards, and why the pod does not have its whole allocation; None if it has.
     """
     record = replace(record, obligations=find_obligations(managers, grants, record))
+    rejection = None
     try:
-        return resize_completely(managers, grants, record, devices), None
-    except PinnedResizeRefusal as rejection:
-        return _resize_partly(managers, grants, record, devices), rejection
+        result = resize_completely(managers, grants, record, devices)
+    except PinnedResizeRefusal as error:
+        result, rejection = _resize_partly(managers, grants, record, devices), error
+    if result.grants != grants:
+        after, affinities = extend_memory(managers, result.grants, record.pod.uid, devices)
+        result = PinnedResize(after, {**result.affinities, **affinities})
+    return result, rejection
 
 
 def resize_completely(
@@ -72,7 +78,7 @@ def resize_completely(
     try:
         return _resize_to(managers, grants, record, find_requests(managers, grants, record), devices)
     except PinnedResizeRefusal:
-        if devices is not None and devices.containers and managers.follows_devices:
+        if devices is not None and (devices.containers or devices.unpinned) and managers.follows_devices:
             # As at admission, the division of one container must not take the only room of another.
             packing = replace(managers, config=replace(managers.config, divides_cpus=False))
             return resize_completely(packing, grants, record, devices)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.derived import without_key, without_keys
 from agent.model.pod import Container, ContainerKind, Pod
+from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, nodes_of
-from agent.policy.allocation.locality import find_division, find_slice_divisions
+from agent.policy.allocation.demands import POD_SHARED_POOL, choose_slices, count_slices, find_demands, serve_demands
 from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
+from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
+from agent.policy.cpumanager.division import grow_like
 from agent.policy.cpumanager.growth import grow, with_held_siblings
+from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import shares_cpus
 from agent.policy.memorymanager.growth import bytes_of
 from agent.policy.preferences import without_whole_cores
@@ -62,12 +66,23 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
         held = {name: len(_own_cpus(draft, name)) for name in draft.asked.cpus}
         draft.asked = replace(draft.asked, cpus=_fit_slices(draft.pod, draft.asked.cpus, held, total, min_pool=1))
     check_shared_pool("cpu", draft.pod.containers, draft.asked.cpus, total)
+    sizes = count_slices(draft.pod, draft.asked.cpus, total)
+    retained = _cpus_retained_on_scale_down(draft, pod_cpus, total)
+    kept = _shrink_slices_of_device_pod(draft, pod_cpus, sizes)
+    if kept:
+        retained = _find_cpus_for_slices(draft, pod_cpus, sizes, kept, affinity)
+        draft.pod_cpus = pod_cpus = pod_cpus | retained
+        draft.shared -= retained
     if total < len(pod_cpus):
-        draft.pod_cpus = draft.shrunk(pod_cpus, _cpus_retained_on_scale_down(draft, pod_cpus, total), total)
+        draft.pod_cpus = draft.shrunk(pod_cpus, retained, total)
         draft.cpus = {name: cpus & draft.pod_cpus for name, cpus in draft.cpus.items()}
         draft.give_back(pod_cpus)
     elif total > len(pod_cpus) and affinity is not None:
-        draft.pod_cpus = draft.grown(pod_cpus, total, affinity, slices=_find_slices_with_other_division(draft))
+        draft.pod_cpus = draft.grown(pod_cpus, total, affinity)
+    if kept and draft.pod_cpus:
+        kept = {name: cpus & draft.pod_cpus for name, cpus in kept.items()}
+        slices = choose_slices(draft.managers, draft.devices, draft.pod, sizes, draft.pod_cpus, kept)
+        draft.cpus = _assign_cpus_to_containers(draft, without_key(slices, POD_SHARED_POOL))
     try:
         _resize_container_cpusets(draft)
     except (SMTAlignmentError, NotEnoughCPUs):  # as at admission, only the pod's own CPUs must be whole cores
@@ -115,25 +130,45 @@ def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, desired_c
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
     retained = with_held_siblings(draft.managers.cpu, first | slices, pod_cpus)
-    if len(retained) > desired_count:
-        return first
-    for name, own in _find_slices_with_other_division(draft).items():
-        with suppress(SMTAlignmentError, NotEnoughCPUs):  # a slice need not be whole cores
-            kept = draft.shrunk(own, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name], name)
-            more = with_held_siblings(draft.managers.cpu, retained | kept, pod_cpus)
-            if len(more) <= desired_count:
-                retained = more
-    return retained
+    return retained if len(retained) <= desired_count else first
 
 
-def _find_slices_with_other_division(draft: ResizeDraft) -> dict[str, CPUSet]:
-    """Return the current slices for which it is not enough to divide the pod's CPUs like all of its GPUs."""
-    whole = find_division(draft.managers, draft.devices, "")
-    slices = {}
-    for name, division in find_slice_divisions(draft.managers, draft.devices, draft.pod).items():
-        if name in draft.asked.cpus and division != whole:
-            slices[name] = _own_cpus(draft, name)
-    return slices
+def _shrink_slices_of_device_pod(draft: ResizeDraft, pod_cpus: CPUSet, sizes: Mapping[str, int]) -> dict[str, CPUSet]:
+    """Return what each slice keeps, and the pod shared pool if its containers have devices; {} for a pod without devices."""
+    demands = find_demands(draft.managers, draft.devices, draft.pod, sizes)
+    if not demands:
+        return {}
+    assert draft.devices is not None
+    relaxed = replace(draft, managers=without_whole_cores(draft.managers))
+    slices = {name: _own_cpus(draft, name) for name in sizes if name != POD_SHARED_POOL}
+    kept = {name: relaxed.shrunk(cpus, CPUSet(), min(sizes[name], len(cpus)), name) for name, cpus in slices.items()}
+    if POD_SHARED_POOL in demands:
+        pool = pod_cpus - union(slices.values())
+        relaxed.devices = PodDevices(without_keys(draft.devices.containers, slices))
+        kept[POD_SHARED_POOL] = relaxed.shrunk(pool, CPUSet(), min(sizes[POD_SHARED_POOL], len(pool)))
+    return kept
+
+
+def _find_cpus_for_slices(
+    draft: ResizeDraft, pod_cpus: CPUSet, sizes: Mapping[str, int], kept: Mapping[str, CPUSet], affinity: Hint | None
+) -> CPUSet:
+    """Return the CPUs that give the slices room beside their devices. The node adds those that the pod lacks there."""
+    manager, total = draft.managers.cpu, draft.asked.pod_cpus
+    assert manager is not None
+    demands = find_demands(draft.managers, draft.devices, draft.pod, sizes)
+    nodes = numa_nodes_of(manager.topology, pod_cpus) if affinity is None else affinity.affinity
+    free = draft.limit_to_policy(draft.shared & manager.cpu_pool_for_resize(pod_cpus), nodes)
+    in_use = union(kept.values())
+
+    def choose(avoided: CPUSet) -> CPUSet:
+        room = manager.usable(free - avoided - manager.reserved)
+        model = in_use | union(serve_demands(manager, demands, pod_cpus | room, kept).values())
+        start = with_held_siblings(manager, in_use, pod_cpus)
+        if len(grow_like(manager, model, [pod_cpus, room], start, len(pod_cpus | room))) > total:
+            start = _cpus_retained_on_scale_down(draft, pod_cpus, total)  # the decreases have left too many half cores
+        return grow_like(manager, model, [pod_cpus, room], start, total)
+
+    return leave_room(draft.managers, draft.devices, "", draft.shared, None, choose)
 
 
 def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:
@@ -158,17 +193,13 @@ def _resize_container_cpusets(draft: ResizeDraft) -> None:
     for name, held in slices.items():
         if len(held) > draft.asked.cpus[name]:
             slices[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name], name)
-    owners = [name for name in find_slice_divisions(draft.managers, draft.devices, draft.pod) if name in slices]
-    for name in dict.fromkeys([*owners, *slices]):
-        held = slices[name]
+    for name, held in slices.items():
         pool = draft.pod_cpus - union(slices.values())
-        total = draft.asked.cpus[name]
-        divided = draft.grow_beside_devices(pool, held, total, name)
-        slices[name] = divided or grow(draft.managers.cpu, pool, held, total - len(held), None)
+        slices[name] = grow(draft.managers.cpu, pool, held, draft.asked.cpus[name] - len(held), None)
     draft.cpus = _assign_cpus_to_containers(draft, slices)
 
 
-def _assign_cpus_to_containers(draft: ResizeDraft, exclusive_cpusets: dict[str, CPUSet]) -> dict[str, CPUSet]:
+def _assign_cpus_to_containers(draft: ResizeDraft, exclusive_cpusets: Mapping[str, CPUSet]) -> dict[str, CPUSet]:
     """Divide the pod's CPUs among its containers, in the same order as at admission (`slice_cpus`).
 
     An init container keeps its exclusive CPUs if all of them are still available.

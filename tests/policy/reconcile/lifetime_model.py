@@ -8,7 +8,7 @@ It drives the agent's `StateManager`, and judges with its own arithmetic on plai
 4. A container can use the memory that it was granted.
 5. An unmarked pod has its peak request, and no more.
 6. A pod that is alone can take any size that would be admitted on its NUMA nodes.
-7. An unmarked pinned container has CPUs and memory beside each of its GPUs.
+7. An unmarked pinned container has CPUs beside each of its GPUs, and memory beside those CPUs.
 8. Under `best-effort`, a container's new CPUs go where it has the fewest for each GPU, if there is room.
 
 Every exemption from a rule states its reason.
@@ -29,7 +29,7 @@ import pytest
 from agent.daemon.decide.state import NodeRules, StateManager
 from agent.daemon.decide.target import compute_cgroup_intents
 from agent.formats.stored.state import decode, encode
-from agent.model.cpuset import CPUSet, node_ids
+from agent.model.cpuset import CPUSet, node_ids, union
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import CPU_PREFERENCES, ContainerKind
 from agent.model.podresources import NodeDevices, PodDevices
@@ -344,8 +344,8 @@ class Life(Model):
                 self.hardware = machine(regular(count, numa=numa, smt=random.choice([1, 2])), 2 * count // numa)
                 self.nodes = list(range(numa))
                 self.devices = {
-                    name: {"app": {GPU: tuple(min(mask, 1 << numa - 1) for mask in own["app"][GPU])}}
-                    for name, own in self.devices.items()
+                    uid: {name: {GPU: tuple(min(mask, 1 << numa - 1) for mask in own[name][GPU])} for name in own}
+                    for uid, own in self.devices.items()
                 }
             self.hugepage_node = random.choice(self.nodes)
         self.config = replace(self.config, reserved_cpus=self.config.reserved_cpus & self.hardware.topology.all)
@@ -362,8 +362,13 @@ class Life(Model):
     def numa_nodes(self, cpus) -> set[int]:
         return {cpu.numa for cpu in self.managers.machine.topology.cpus if cpu.id in cpus}
 
-    def count_gpus(self, uid) -> Counter[int]:
-        return Counter(mask.bit_length() - 1 for mask in self.devices[uid]["app"][GPU])
+    def count_gpus(self, uid, name="app") -> Counter[int]:
+        return Counter(mask.bit_length() - 1 for mask in self.devices[uid][name][GPU])
+
+    def list_gpu_containers(self) -> list[tuple[str, str]]:
+        """Return the pod and name of those that are pinned, to their own CPUs or to a pod shared pool."""
+        entries = self.state.grants.cpu.entries
+        return [(uid, name) for uid, own in self.devices.items() for name in own if entries.get(uid, {}).get(name)]
 
     def whole_cores_in(self, cpus) -> set[int]:
         online = self.managers.machine.topology.cpus
@@ -554,25 +559,29 @@ class Life(Model):
     def check_gpus_have_cpus(self) -> None:
         if not self.policy.topology:
             return  # the policy `none` ignores devices
-        for uid in self.devices.keys() & self.state.grants.holders:
-            unit = self.containers(uid)["app"]
-            if unit.cpus and uid not in self.agent.misaligned and not self.state.pods[uid].degraded:
-                nodes = set(self.count_gpus(uid))
-                assert nodes <= self.numa_nodes(unit.cpus), f"a GPU of {uid} has no local CPU"
+        grants = self.state.grants
+        for uid, name in self.list_gpu_containers():
+            if uid not in self.agent.misaligned and not self.state.pods[uid].degraded:
+                nodes = self.numa_nodes(grants.cpu.entries[uid][name])
+                assert self.count_gpus(uid, name).keys() <= nodes, f"a GPU of {uid} has no local CPU"
                 with_memory = nodes & set(node_ids(self.managers.machine.nodes_with_memory))
-                assert not unit.blocks or with_memory <= unit.memory_nodes, f"a GPU of {uid} has no local memory"
+                for block in grants.memory.entries.get(uid, {}).get(name, ()):
+                    assert with_memory <= set(node_ids(block.nodes)), f"a CPU of {uid} has no local memory"
 
     def check_new_cpus_follow_gpus(self, before) -> None:
         if POLICIES[self.policy.topology] != "best-effort" or not self.has_one_kind_of_room:
             return
         topology, cpu = self.managers.machine.topology, self.state.grants.cpu
         roomy = self.numa_nodes(self.whole_cores_in((cpu.default & before.cpu.default) - self.config.reserved_cpus))
-        for uid in self.devices.keys() & self.state.grants.holders:
-            if self.is_pod_level(uid) or self.state.pods[uid].degraded:
-                continue  # a slice can choose only among its pod's CPUs, and lost CPUs do not count
-            cpus, gpus = self.containers(uid)["app"].cpus, self.count_gpus(uid)
+        for uid, name in self.list_gpu_containers():
+            cpus = cpu.entries[uid][name] & topology.all
+            users = [user for user in self.containers(uid) if cpu.entries[uid].get(user) == cpu.entries[uid][name]]
+            gpus = sum((self.count_gpus(uid, user) for user in users if user in self.devices[uid]), Counter())
             counts = Counter(topology.by_id[own].numa for own in cpus)
-            for node in self.numa_nodes(cpus - set(before.cpu.held_by(uid))):
+            new = cpus - union(before.cpu.entries.get(uid, {}).get(user, CPUSet()) for user in users)
+            if self.is_pod_level(uid) and self.policy.whole_cores:
+                new = self.whole_cores_in(new)  # a core that two slices share can be beside the GPUs of only one
+            for node in self.numa_nodes(new):
                 for other in roomy & gpus.keys():
                     without_last_core = counts[node] - topology.cpus_per_core
                     assert gpus[node], f"{uid} got remote CPUs"
@@ -688,8 +697,10 @@ class Life(Model):
         ):
             for uid in marked:
                 assert not self.state.pods[uid].degraded
+                gpu_nodes = {node for name in self.devices.get(uid, ()) for node in self.count_gpus(uid, name)}
                 for old, new in zip(before.units(uid), self.units(uid), strict=True):
-                    assert self.numa_nodes(new.cpus) <= self.numa_nodes(old.cpus), f"{uid} has left its NUMA nodes"
+                    added = self.numa_nodes(new.cpus) - self.numa_nodes(old.cpus)
+                    assert added <= gpu_nodes, f"{uid} has left its NUMA nodes, and those of its GPUs"
 
     def check_free_room_is_used(self) -> None:
         """A pod on one NUMA node gets the CPUs, and the memory, that are free there. That needs no repair."""
@@ -714,8 +725,9 @@ class Life(Model):
         is_whole = self.policy.whole_cores or self.preferences[uid]
         if is_whole and any(wanted % self.managers.machine.topology.cpus_per_core for _, wanted in pairs):
             return  # whole cores cannot add up to this size
-        if uid in self.devices and not units[-1].cpus and self.count_gpus(uid).keys() != nodes:
-            return  # a container's first CPUs must be beside its device
+        for name in self.devices.get(uid, ()):
+            if name not in cpusets and self.count_gpus(uid, name).keys() != nodes:
+                return  # a container's first CPUs must be beside its device
         free = {
             cpu for cpu in self.state.grants.cpu.default - self.config.reserved_cpus if self.numa_nodes({cpu}) == nodes
         }
@@ -727,13 +739,6 @@ class Life(Model):
             return
         if any(self.state.grants.memory.machine[node].cells.bit_count() > 1 for node in nodes):
             return  # a NUMA node in a group takes no allocation for itself alone
-        if (
-            uid in self.devices
-            and len(self.count_gpus(uid)) > 1
-            and not total.cpus
-            and self.policy.topology >= RESTRICTED
-        ):
-            return  # without CPUs, the hint of its GPUs takes part, and a policy that was tightened rejects it
         missing = {kind: size - total.sizes.get(kind, 0) for kind, size in total.wanted_bytes.items()}
         is_full = any(self.spare_bytes(nodes, kind, self.state.pods) < size for kind, size in missing.items())
         assert is_full, f"{uid} does not get free memory"
@@ -808,13 +813,21 @@ class Life(Model):
 
 
 class GPULife(Life):
-    """A kubelet's node, which starts with `best-effort`. Most pods have GPUs, on any NUMA nodes."""
+    """A kubelet's node, which starts with `best-effort`. Most pods have GPUs, on any NUMA nodes and in any container."""
 
     def __init__(self, seed, captured=()) -> None:
         super().__init__(seed, captured)
         self.source, self.capacity = "kubelet", replace(self.capacity, has_kubelet=True)
         self.config = replace(self.config, topology_policy="best-effort")
         self.apply_rules()
+
+    def build(self, name, most, fractions):
+        is_new = name not in self.shapes
+        pod = super().build(name, most, fractions)
+        for container in lasting(pod) if is_new and name in self.devices else ():
+            if container.name != "app" and self.random.random() < 0.5:
+                self.devices[name][container.name] = {GPU: (1 << self.random.choice(self.nodes),)}
+        return pod
 
     def draw_gpus(self) -> tuple[int, ...]:
         nodes = self.random.choices(self.nodes, k=self.random.choice([0, 1, 2, 4, 8]))
@@ -847,8 +860,7 @@ def live(seed, captured, kind=Life, **options) -> None:
             continue  # already checked
         life.check_marks()
         life.check_gpus_have_cpus()
-        if step in (Life.arrive, Life.resize):  # a repair first replaces CPUs on the NUMA nodes that the pod has
-            life.check_new_cpus_follow_gpus(state.grants)
+        life.check_new_cpus_follow_gpus(state.grants)
         life.check_views()
         life.check_free_room_is_used()
         life.check_marks_disappear()

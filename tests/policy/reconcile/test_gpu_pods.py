@@ -18,6 +18,7 @@ from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import policy_in_force, start
 from agent.policy.reconcile.claim_admission import list_device_choices
+from agent.policy.reconcile.devices import find_unpinned_cpus
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
 from agent.policy.topologymanager.devices import device_hints
@@ -67,6 +68,25 @@ class Server:
     def delete(self, name):
         del self.pods[name]
         self.node.reconcile(self.devices, *self.pods.values())
+
+    def put_pair(self, other, cpus, total=0):
+        """Create or resize pod a, whose first container has `other` CPUs. With a total, it has pod-level resources."""
+        size = f"cpu={total} memory=4Gi"
+        return self.put(
+            "a", cpus, others=[guaranteed(other, name="other")], resources=sized(size, size) if total else None
+        )
+
+    def repair(self, cpus):
+        """Return the allocations that a repair would give after the cores of these CPUs were reserved."""
+        old = self.node.managers
+        lost = old.machine.topology.whole_cores_of(cpus) | old.config.reserved_cpus
+        managers = start(old.machine, replace(old.config, reserved_cpus=lost))
+        unpinned = find_unpinned_cpus(self.state, self.devices)
+        choices = {uid: list_device_choices(managers, pod, self.devices, unpinned) for uid, pod in self.pods.items()}
+        change = Change(policy_in_force(old, old.config), policy_in_force(managers, managers.config))
+        repaired = plan_repair(managers, self.state.grants, self.state.pods, change, choices).whole
+        assert not repaired.cpu.held & lost
+        return repaired
 
     @property
     def state(self):
@@ -168,26 +188,108 @@ def test_a_slice_with_half_a_core_gets_room_beside_its_own_gpu():
     assert server.put("a", 19, others=[guaranteed(4, name="other")], resources=sized(total, total)) == {1: 19}
 
 
-def test_a_pod_level_resize_keeps_each_slice_beside_its_own_gpu():
-    server = Server(topology_scope="pod")
+@pytest.mark.parametrize("options", [{}, {"full-pcpus-only": "true"}])
+def test_pod_level_resizes_and_repairs_keep_each_slice_beside_its_own_gpu(options):
+    server = Server(topology_scope="pod", cpu_options=options)
     server.devices.pods["a"] = {"other": {GPU: (0b01,)}, "app": {GPU: (0b10,)}}
-    for other, cpus in ((4, 4), (4, 20), (12, 40), (4, 20)):
-        total = f"cpu={other + cpus} memory=4Gi"
-        split = server.put("a", cpus, others=[guaranteed(other, name="other")], resources=sized(total, total))
-        assert (split, server.mark("a")) == ({1: cpus}, "")
+    for other, cpus, total in ((4, 4, 8), (4, 20, 24), (20, 4, 24), (3, 19, 24), (5, 39, 46), (24, 2, 26), (4, 20, 24)):
+        assert (server.put_pair(other, cpus, total), server.mark("a")) == ({1: cpus}, "")
+    assert server.split(server.repair(CPUSet.of(list(server.node.cpus)[:4])), "a") == {1: 20}
+
+
+def test_slices_that_must_share_a_core_are_told_to_request_whole_ones():
+    server = Server(topology_scope="pod", cpu_options={"full-pcpus-only": "true"})
+    server.devices.pods["a"] = {"other": {GPU: (0b01,)}, "app": {GPU: (0b10,)}}
+    assert server.put_pair(5, 19, 24) == {0: 1, 1: 18}
+    assert "a multiple of 2 CPUs for each" in server.mark("a")
+    assert (server.put_pair(6, 18, 24), server.mark("a")) == ({1: 18}, "")
+
+
+@pytest.mark.parametrize("scope", ["container", "pod"])
+@pytest.mark.parametrize("is_resize", [False, True])
+def test_an_earlier_container_leaves_the_cpus_beside_the_gpu_of_a_later_one(scope, is_resize):
+    server = Server(topology_scope=scope)
+    server.devices.pods["a"] = {"app": {GPU: (0b01,)}}
+    if is_resize:
+        server.put_pair(2, 2)
+    assert (server.put_pair(90, 20), server.mark("a")) == ({0: 20}, "")
+
+
+def test_an_earlier_container_leaves_the_memory_beside_the_gpu_of_a_later_one():
+    server = Server(memory_policy="Static")
+    free = server.state.grants.memory.machine[0].memory["memory"].free
+    server.put("a", 4, [0], others=[guaranteed(2, str(free), name="other")])
+    assert (server.memory_nodes("a"), server.mark("a")) == ({0}, "")
+
+
+def test_containers_that_exceed_the_numa_node_of_their_gpus_are_told_to_request_less():
+    server = Server()
+    server.devices.pods["a"] = {"other": {GPU: (0b10,)}, "app": {GPU: (0b10,)}}
+    assert server.put_pair(96, 20) == {0: 18, 1: 2}
+    assert "request fewer" in server.mark("a")
+    server.delete("a")
+    assert (server.put_pair(76, 20), server.mark("a")) == ({1: 20}, "")
+    server.put_pair(80, 20)
+    assert "request fewer" in server.mark("a")
+
+
+@pytest.mark.parametrize("sizes", [[40], [20, 40]])
+@pytest.mark.parametrize("others", [[], [sidecar(SMALL, SMALL)]])
+def test_memory_follows_the_cpus_to_a_numa_node_without_gpus(sizes, others):
+    server = Server(EIGHT_NODES, memory_policy="Static")
+    for cpus in sizes:
+        assert set(server.put("a", cpus, [0], others=others)) == server.memory_nodes("a")
+    assert server.mark("a") == ""
+
+
+def test_the_repair_of_a_packed_pod_adds_cpus_and_memory_beside_its_other_gpus():
+    server = Server(memory_policy="Static", divides_cpus=False)
+    server.put("a", 40, EIGHT)
+    server.node.managers = Server(memory_policy="Static").node.managers
+    repaired = server.repair(CPUSet.of([min(server.node.cpus)]))
+    assert (server.split(repaired, "a"), nodes_of(repaired.memory.entries["a"]["app"])) == ({0: 38, 1: 2}, 0b11)
+
+
+def test_memory_that_cannot_follow_an_increase_is_marked_with_the_cause():
+    server = Server(memory_policy="Static")
+    server.put("a", 20, [0])
+    server.put("logs", "100m")
+    server.put("a", 100)
+    assert "CPUs on NUMA node 0-1, but is allocated memory on NUMA node 0 (the memory of default/logs" in server.mark(
+        "a"
+    )
+
+
+def test_a_claim_pod_in_the_memory_group_of_another_is_told_when_to_be_recreated():
+    server = Server(memory_policy="Static", claims=True)
+    server.put("large", 40, EIGHT)
+    server.put("a", 4, [1])
+    assert "the memory of default/large makes these nodes one group" in server.mark("a")
+    server.delete("large")
+    server.delete("a")
+    assert (server.put("a", 4, [1]), server.mark("a")) == ({1: 4}, "")
+
+
+def test_a_slice_with_a_claim_is_not_marked_for_memory_beside_the_other_cpus_of_its_pod():
+    server = Server(memory_policy="Static", topology_scope="pod", claims=True)
+    total = "cpu=100 memory=4Gi"
+    assert (server.put("a", 20, [1], resources=sized(total, total)), server.mark("a")) == ({1: 20}, "")
+
+
+def test_memory_grows_in_place_after_the_policy_was_tightened():
+    server = Server(memory_policy="Static")
+    server.put("logs", "100m")
+    server.put("a", "1500m", EIGHT)
+    server.node.managers = Server(policy="single-numa-node", memory_policy="Static").node.managers
+    server.node.reconcile(server.devices, server.pods["logs"], named("a", guaranteed("1500m", "2Gi")))
+    assert server.state.pods["a"].degraded is None
 
 
 @pytest.mark.parametrize(("total", "reserved"), [("", "0-1,48-53"), ("cpu=88 memory=4Gi", "0-23,48-71")])
 def test_a_repair_keeps_the_division(total, reserved):
     server = Server(topology_scope="pod" if total else "container")
     server.put("a", 40, EIGHT, resources=sized(total, total) if total else None)
-    old = server.node.managers
-    lost = TWO_NODES.whole_cores_of(CPUSet.parse(reserved))
-    managers = start(old.machine, replace(old.config, reserved_cpus=lost))
-    choices = {"a": list_device_choices(managers, server.pods["a"], server.devices)}
-    change = Change(policy_in_force(old, old.config), policy_in_force(managers, managers.config))
-    repaired = plan_repair(managers, server.state.grants, server.state.pods, change, choices).whole
-    assert (server.split(repaired, "a"), repaired.cpu.held & lost) == ({0: 20, 1: 20}, CPUSet())
+    assert server.split(server.repair(CPUSet.parse(reserved)), "a") == {0: 20, 1: 20}
 
 
 def test_a_pod_that_0_6_0_has_packed_replays_and_stays():
@@ -264,6 +366,33 @@ def test_a_pod_on_two_numa_nodes_leaves_room_beside_the_gpu_of_an_unpinned_pod()
     assert server.put("large", 150)[1] <= 86
 
 
+@pytest.mark.parametrize("policy", ["best-effort", "restricted"])
+@pytest.mark.parametrize("gpus", [[], [7]])
+def test_an_increase_leaves_room_beside_the_gpus_of_an_unpinned_pod(policy, gpus):
+    server = Server(EIGHT_NODES, policy)
+    server.put("server", "9500m", [1, 4])
+    server.put("a", 20, gpus)
+    assert (list(server.put("a", 64).values()), server.mark("server")) == ([32, 32], "")
+
+
+@pytest.mark.parametrize("numa", [0, 1])
+def test_a_decrease_returns_the_cpus_beside_the_gpu_of_an_unpinned_pod(numa):
+    server = Server()
+    server.put("server", "9500m", [numa])
+    full = server.put("a", 190)
+    assert server.put("a", 150)[numa] <= full[numa] - 10
+
+
+@pytest.mark.parametrize(("gpus", "numa"), [([], 0), ([], 4), ([7], 4)])
+def test_a_repair_leaves_room_beside_the_gpu_of_an_unpinned_pod(gpus, numa):
+    server = Server(EIGHT_NODES)
+    assert server.put("a", 16, gpus) == {7: 16}
+    server.put("neighbor", 16, [7])
+    server.put("other", 22, [numa])
+    server.put("server", "9500m", [numa])
+    assert numa not in server.split(server.repair(CPUSet.of(list(server.node.cpus)[:4])), "a")
+
+
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted"])
 def test_one_numa_node_is_met_or_the_pod_waits(policy):
     server = Server(policy=policy)
@@ -291,7 +420,9 @@ def test_the_division_rejects_no_pod_and_a_strict_policy_admits_no_other(policy)
         for uid in "abcde":
             pod = named(uid, guaranteed(random.randint(1, 12)), guaranteed(random.randint(1, 6), name="other"))
             gpus = tuple(sorted(random.sample([1, 2, 4, 8], random.randint(1, 2))))
-            hints = device_hints(0b1111, PodDevices({"app": {GPU: gpus}}, unpinned={random.randrange(4): 6}))
+            hints = device_hints(
+                0b1111, PodDevices({random.choice(["app", "other"]): {GPU: gpus}}, unpinned={random.randrange(4): 6})
+            )
             new, old = admit(managers, grants, pod, hints), admit(packing, grants, pod, hints)
             assert (new.admitted, new.message) == (old.admitted, old.message) or (
                 new.admitted and policy == "best-effort"

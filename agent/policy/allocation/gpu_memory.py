@@ -1,0 +1,64 @@
+"""Extends the pinned memory of a container with GPUs to the NUMA nodes of its CPUs. No page has to move for that."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.model.cpuset import CPUSet, NodeMask
+from agent.model.podresources import PodDevices
+from agent.model.state import Blocks, Grants, MemoryState, nodes_of
+from agent.policy.allocation.locality import find_gpu_nodes
+from agent.policy.cpumanager.static import numa_nodes_of
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.placement import best_memory_hint
+from agent.policy.memorymanager.static import charge, release
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.peak import sum_blocks
+from agent.policy.topologymanager.hints import Hint
+
+
+def extend_memory(
+    managers: Managers, grants: Grants, uid: str, devices: PodDevices | None
+) -> tuple[Grants, dict[str, Hint]]:
+    """Return the allocations afterwards, and the new affinities. Nothing changes where another pod's memory is in the way."""
+    if devices is None or managers.memory is None or not managers.follows_devices or managers.topology.name.is_strict:
+        return grants, {}
+    machine, memory = managers.machine, grants.memory
+
+    def find_cpu_nodes(name: str) -> NodeMask:
+        cpus = grants.cpu.pod_entries.get(uid) or grants.cpu.entries.get(uid, {}).get(name, CPUSet())
+        return numa_nodes_of(machine.topology, cpus) or 0
+
+    for name, own in sorted(devices.containers.items()):
+        held = nodes_of(memory.entries.get(uid, {}).get(name, ()))
+        missing = find_cpu_nodes(name) & machine.nodes_with_memory & ~held
+        if held and missing and find_gpu_nodes(machine, own):
+            memory = _form_group(memory, uid, held | missing)
+    if memory is grants.memory:
+        return grants, {}
+    affinities = {}
+    for name, blocks in memory.entries[uid].items():
+        if blocks != grants.memory.entries[uid][name]:
+            affinities[name] = Hint(nodes_of(blocks) | find_cpu_nodes(name), False)
+    return replace(grants, memory=memory), affinities
+
+
+def _form_group(memory: MemoryState, uid: str, nodes: NodeMask) -> MemoryState:
+    """Extend all of the pod's blocks on these NUMA nodes together, because a node serves only one group."""
+    members = tuple(block for block in charged_blocks(memory, uid) if block.nodes & nodes)
+    machine = release(memory.machine, members)
+    hint = best_memory_hint(machine, sum_blocks(members), {}, containing=nodes | nodes_of(members))
+    if hint is None or hint.affinity is None:
+        return memory
+    group = hint.affinity
+    for block in members:
+        machine = charge(machine, group, block.type, block.size)
+
+    def extend(blocks: Blocks) -> Blocks:
+        return tuple(replace(block, nodes=group) if block.nodes & nodes else block for block in blocks)
+
+    entries = {name: extend(blocks) for name, blocks in memory.entries[uid].items()}
+    pod_entries = dict(memory.pod_entries)
+    if uid in pod_entries:
+        pod_entries[uid] = extend(pod_entries[uid])
+    return MemoryState(machine, {**memory.entries, uid: entries}, pod_entries)

@@ -24,6 +24,7 @@ from agent.daemon.enforce.start_writer import StartWriter
 from agent.daemon.enforce.verdicts import Verdicts, check_inherited_affinities, verify_containers
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
+from agent.model.derived import without_key, without_keys
 from agent.model.problems import Problem, advise, describe_failure
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, CpusetLockedError
@@ -41,6 +42,7 @@ from agent.policy.cgroups.inheritance import detach_pinned_pods, let_inherit
 from agent.policy.cgroups.intents import AddedCPUs, Intent, Intents, LoweredLimits
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
+from agent.policy.cgroups.pool_followers import PoolFollowers, find_pool_followers
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
 from agent.policy.cgroups.starting import is_extension_for_start, keep_own_cpus_of_pods
@@ -48,6 +50,7 @@ from agent.policy.cgroups.tasks import TaskLocation, adjust_settings_for_task_lo
 from agent.policy.cgroups.verification import (
     describe_observe_only_mode,
 )
+from agent.policy.grants import holds
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
 from agent.policy.resize.state import Actuation, in_progress
 
@@ -107,6 +110,7 @@ class Enforcement:
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
+    _followers: PoolFollowers = field(default_factory=dict)
     _intents: tuple[EnforcementTarget, Intents] | None = None
     _affinity_problems: tuple[Problem, ...] = ()
     _kubepods_problems: tuple[Problem, ...] = ()
@@ -296,10 +300,15 @@ class Enforcement:
             return _PassInput(reader.read_pods(scope - idle), scope)
         with self.kubelet.trust_nri(scope) if self.kubelet is not None else nullcontext():
             paths = reader.find_all()
-        scope = scope | _pods_of(self._locked) | find_pods_to_read(target.state, paths, last.located, last.verdicts)
+        unusual = find_pods_to_read(target.state, paths, last.located, last.verdicts, self._followers)
+        scope = scope | _pods_of(self._locked) | unusual
         unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
         inheriting = self.inheritance or ()
-        change = replace(change, cgroups=[key for key in unread if key not in inheriting])
+        shared = [key for key in unread if key not in inheriting and key.pod not in self._followers]
+        of_pinned_pods: dict[CgroupKey, CPUSet] = {}
+        for uid in self._followers.keys() - scope:
+            of_pinned_pods.update(self._followers[uid])
+        change = replace(change, cgroups=[*shared, *of_pinned_pods], own=of_pinned_pods)
         return _PassInput(reader.read_found(scope, [key for key in paths if key not in unread]), scope, change)
 
     def _build_reader(self, target: EnforcementTarget) -> CgroupReader:
@@ -325,6 +334,7 @@ class Enforcement:
         postponed = self.narrowing.list_interim_settings(target, intents, seen)
         self.postponed = postponed if read.scope is None else replace_pods(self.postponed, read.scope, postponed)
         self._record_inheritance(seen, sources)
+        self._record_followers(target, intents, read)
 
         plan = pins_of(intents, seen.groups, read.pool_change) if seen.groups or read.pool_change else PinPlan()
         written = {pin.key for pin in plan.pins if pin.key in seen.groups}
@@ -390,6 +400,18 @@ class Enforcement:
         if self.inheritance is not None:
             self.inheritance.record(seen.paths, sources)
 
+    def _record_followers(self, target: EnforcementTarget, intents: Intents, read: _PassInput) -> None:
+        """Remember how the kubelet's pinned pods use the shared pool. After a write through the runtime, they must be read."""
+        if self.through_runtime:
+            return
+        state = target.state
+        groups = read.located.seen.groups
+        started = {key.pod for key in groups if isinstance(key, ContainerCgroup) and key.instance}
+        uids = {uid for uid in started if holds(state.grants, uid) and uid not in self.added_cpus}
+        pool = state.grants.cpu.default & target.machine.topology.all
+        unread = {} if read.scope is None else without_keys(self._followers, read.scope)
+        self._followers = {**unread, **find_pool_followers(intents, groups, uids, pool, state.policy.reserved_cpus)}
+
     def _verify(
         self,
         target: EnforcementTarget,
@@ -446,6 +468,7 @@ class Enforcement:
         if self.kubelet is None:
             raise CgroupError(str(key), "no source of kubelet pods is configured")
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
+        self._followers = without_key(self._followers, key.pod)  # a debug container gives its pod the shared pool
         key = replace(key, instance=container_id)
         with self.kubelet.restrict_to_pod(key.pod):
             reader = self._build_reader(target)

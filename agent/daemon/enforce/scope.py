@@ -47,14 +47,16 @@ def find_pods_to_read(
     paths: Mapping[CgroupKey, PurePosixPath],
     located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]],
     verdicts: Mapping[ContainerCgroup, ContainerVerdict],
+    followers: Collection[str],
 ) -> set[str]:
     """Return the UIDs of the pods whose cgroups must be read after a change of the shared pool, even if the pod is unchanged.
 
-    The other pods have no allocation, and the last pass found nothing unusual in them. They all get the same CPUs, so their
-    cgroups are written without being read. The next resync finds any drift of their other settings.
+    The last pass found nothing unusual in the other pods, so their cgroups are written without being read. The next resync
+    finds any drift of their other settings.
 
     paths: the cgroups that exist now.
     located, verdicts: the results of the earlier passes.
+    followers: the pods with an allocation whose new CPUs are known (`find_pool_followers`).
     """
     seen, tasks = located
     unusual: list[CgroupKey] = [
@@ -65,7 +67,7 @@ def find_pods_to_read(
     unusual += (key for key, each in tasks.items() if each.place is not TaskLocation.OWN)
     unusual += (key for key, each in verdicts.items() if each is not APPLIED)
     return {
-        *state.grants.holders,
+        *(uid for uid in state.grants.holders if uid not in followers),
         *(uid for uid, record in state.pods.items() if is_partitioned(record.pod)),
         *(key.pod for key in unusual if not isinstance(key, QOSCgroup)),
     }

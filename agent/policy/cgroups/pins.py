@@ -65,6 +65,7 @@ class PoolChange:
     before: CPUSet
     after: CPUSet
     cgroups: Collection[CgroupKey] = ()
+    own: Mapping[CgroupKey, CPUSet] = field(default_factory=dict)  # the exclusive CPUs that some of them keep
 
 
 def pins(
@@ -97,11 +98,17 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed], pool_chang
 
 
 def _plan_pool_change(change: PoolChange) -> list[Pin]:
-    """Plan the writes once, because all cgroups need the same ones."""
-    planned, held, own = list[Pin](), change.before, CPUSet()
-    for step, cpus in _plan_cpuset_writes(Observed(held, held), Intent(Settings(change.after)), CPUSet()):
+    """Plan the writes once, because all cgroups need the same ones, apart from their exclusive CPUs."""
+    planned = []
+    held = change.before
+    no_cpus = CPUSet()
+    for step, cpus in _plan_cpuset_writes(Observed(held, held), Intent(Settings(change.after)), no_cpus):
         settings = Settings(cpus)
-        planned += [Pin(key, step, settings, own, held) for key in change.cgroups]
+        for key in change.cgroups:
+            if own := change.own.get(key):
+                planned.append(Pin(key, step, Settings(cpus | own), own, held | own))
+            else:
+                planned.append(Pin(key, step, settings, no_cpus, held))
         held = cpus
     return planned
 

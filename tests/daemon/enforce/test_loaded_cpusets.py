@@ -161,3 +161,29 @@ def test_containers_keep_their_cpus_through_turnover_resizes_and_reloads(node, l
                 follow()
                 update_slices(node, event)
             assert list_misplaced(node) == []
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+@pytest.mark.parametrize("linux", KERNELS, ids=str)
+def test_resync_changes_no_cpus_of_pinned_pods_that_followed_the_pool_unread(node, linux, seed):
+    """The pods often take all CPUs but the reserved one. Those without a sidecar never get the rest of the pool."""
+    node.kernel.linux = linux
+    draw = random.Random(seed)
+    pinned = []
+
+    def read_slices():
+        return {name: node.effective(slice_of(node, name)) for name in node.containers}
+
+    with node.running():
+        for step in range(12):
+            if len(pinned) == 3 or (pinned and draw.random() < 0.3):
+                node.end_pod(pinned.pop(draw.randrange(len(pinned))))
+            else:
+                pinned.append(f"pinned{step}")
+                node.start_pod(pinned[-1], app="2", **draw.choice([{}, {"side": "0.1"}]))
+            iterate(node)
+            assert list_misplaced(node) == []
+            if step % 2:
+                before = read_slices()
+                node.look()
+                assert read_slices() == before

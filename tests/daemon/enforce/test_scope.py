@@ -50,6 +50,14 @@ def test_shared_pod_is_enforced_without_reading_the_others(node, monkeypatch):
     assert verdicts == [["applied"] * 5] * 2
 
 
+def test_pinned_pod_follows_the_shared_pool_without_being_read(node, monkeypatch):
+    app, side = node.run_pod("pinned", app="1", side="0.1")
+    handle_change(node, "pinned", monkeypatch)
+    node.run_pod("new", app="2")
+    assert handle_change(node, "new", monkeypatch) == {"new"}
+    assert [node.allowed(group)[0] for group in (app, side, app.parent)] == ["1", "0,4-7", "0-1,4-7"]
+
+
 def test_drift_of_an_unchanged_pod_is_found_by_the_next_resync(node, monkeypatch):
     shared = node.allowed(node.others[0])[0]
     node.cgroup(node.others[0], cpus="0")

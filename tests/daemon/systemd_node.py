@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
+from functools import partial
 from pathlib import PurePosixPath
 
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.files import TimeLimitedCgroupFiles
+from agent.node.cgroups.hierarchy import write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.units import UnitWriter
+from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.scripted_node import Node, iterate
 from tests.node.cgroups.scripted_units import Subtree
 
@@ -68,8 +72,13 @@ class SystemdNode(Node):
         groups = KubeletCgroups(self.hierarchy)
         units = UnitWriter(self.hierarchy, self.systemd.bus, files=self.kernel) if has_systemd else None
         persist = units and units.persist_as_properties
+        batch = partial(write_cpus_in_batch, self.hierarchy, TimeLimitedCgroupFiles(BoundedCalls(60), self.kernel))
+        if units is not None:
+            batch = partial(units.write_batch, batch)
         return Enforcement(
-            enforcer=CgroupEnforcer(units or self.hierarchy, groups.find, time.monotonic, on_converged=persist),
+            enforcer=CgroupEnforcer(
+                units or self.hierarchy, groups.find, time.monotonic, on_converged=persist, write_batch=batch
+            ),
             hierarchy=self.hierarchy,
             files=self.files,
             kubelet=groups,

@@ -199,7 +199,10 @@ def test_hung_write_of_the_shared_pool_abandons_the_rest_of_its_batch(tmp_path: 
         hierarchy.create(group)
     kernel.hung = "stuck"
     disk.open.clear()
-    assert list(write_cpus_in_batch(hierarchy, files, groups, CPUSet.parse("0-1"))) == [False, False]
+    assert list(write_cpus_in_batch(hierarchy, files, [(group, CPUSet.parse("0-1")) for group in groups])) == [
+        False,
+        False,
+    ]
     hierarchy.write(groups[1], Settings(CPUSet.parse("2")))  # a newer value
     disk.open.set()
     assert late.wait(60)
@@ -216,7 +219,11 @@ def test_batch_reports_cpus_that_are_accepted_but_not_effective(tmp_path: Path) 
         hierarchy.create(group)
     hierarchy.write(groups[0].parent, Settings(CPUSet.parse("0")))
     files = TimeLimitedCgroupFiles(BoundedCalls(60), kernel)
-    assert list(write_cpus_in_batch(hierarchy, files, groups, CPUSet.parse("0-1"))) == [False, True, False]
+    assert list(write_cpus_in_batch(hierarchy, files, [(group, CPUSet.parse("0-1")) for group in groups])) == [
+        False,
+        True,
+        False,
+    ]
 
 
 class HangingManifests(ManifestDirectory):

@@ -122,7 +122,9 @@ def build_backend(
         from agent.node.cgroups.runtime import RuntimeCpusetSyncer
 
         hold = RuntimeCpusetSyncer(runtime).update_stale_cpusets
-    write_batch = partial(write_cpus_in_batch, hierarchy, files) if units is None else None
+    write_batch = partial(write_cpus_in_batch, hierarchy, files)
+    if units is not None:
+        write_batch = partial(units.write_batch, write_batch)
     enforcer = CgroupEnforcer(
         units or hierarchy, find_cgroups, time.monotonic, on_converged=hold, write_batch=write_batch
     )

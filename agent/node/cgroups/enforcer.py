@@ -13,11 +13,11 @@ from pathlib import PurePosixPath
 from typing import Protocol
 
 from agent.errors import AgentError
-from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, PartitionError
+from agent.node.cgroups.files import BatchWriter
 from agent.policy.cgroups.drift import Drift, drift, isolation_gap
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
-from agent.policy.cgroups.pins import RECLAIMING, Pin, PinPlan
+from agent.policy.cgroups.pins import RECLAIMING, Pin, PinPlan, PinStep
 from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 Find = Callable[[], Mapping[CgroupKey, PurePosixPath]]
@@ -144,7 +144,7 @@ class CgroupEnforcer:
     clock: returns monotonic seconds.
     on_converged: an optional callback, called with the cgroups that already have their desired settings.
     write_exclusive: writes the cgroups that have exclusive CPUs, instead of `hierarchy.write`.
-    write_batch: writes the same CPUs to many cgroups, faster than `hierarchy.write`. Returns for each whether it succeeded.
+    write_batch: writes the CPUs of many cgroups, faster than `hierarchy.write`.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class CgroupEnforcer:
         name: str = "cgroup",
         on_converged: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
         write_exclusive: Callable[[PurePosixPath, Settings], None] | None = None,
-        write_batch: Callable[[Sequence[PurePosixPath], CPUSet], Sequence[bool]] | None = None,
+        write_batch: BatchWriter | None = None,
     ) -> None:
         self._write_exclusive = write_exclusive
         self._write_batch = write_batch
@@ -241,25 +241,25 @@ class CgroupEnforcer:
         )
 
     def _write_batches(self, pins: Sequence[Pin]) -> Iterator[tuple[Pin, bool]]:
-        """Yield each pin, and whether it has just been written together with others that only set the same shared CPUs.
+        """Yield each pin, and whether it has just been written together with others that only shrink, or only widen.
 
         QoS cgroups and pods without containers are left to `hierarchy.write`, which waits for children that are being created.
         """
         started = {pin.key.pod for pin in pins if isinstance(pin.key, ContainerCgroup)}
 
-        def shared_settings(pin: Pin) -> Settings | None:
-            is_started = not isinstance(pin.key, QOSCgroup) and pin.key.pod in started
-            return pin.settings if is_started and not pin.own and pin.key in self._groups else None
+        def find_batched_step(pin: Pin) -> PinStep | None:
+            """A cgroup has one write in each step, so the repetition of a failed write cannot overwrite a later one."""
+            is_started = not isinstance(pin.key, QOSCgroup) and pin.key.pod in started and pin.key in self._groups
+            sets_only_cpus = pin.settings.cpus and pin.settings == Settings(pin.settings.cpus)
+            return pin.step if is_started and sets_only_cpus and pin.step is not PinStep.GRANT else None
 
-        for settings, same in groupby(pins, shared_settings):
-            cpus = settings.cpus if settings is not None and settings == Settings(settings.cpus) else None
+        for step, same in groupby(pins, find_batched_step):
             while batch := list(islice(same, _BATCH_SIZE)):
-                if self._write_batch is None or cpus is None or len(batch) == 1:
+                if self._write_batch is None or step is None or len(batch) == 1:
                     yield from zip(batch, repeat(False))
                 else:
-                    yield from zip(
-                        batch, self._write_batch([self._groups[pin.key] for pin in batch], cpus), strict=True
-                    )
+                    cpusets = [(self._groups[pin.key], pin.settings.cpus) for pin in batch if pin.settings.cpus]
+                    yield from zip(batch, self._write_batch(cpusets), strict=True)
 
     def prepare_memory_limits(self, limits: Mapping[PodCgroup | ContainerCgroup, int]) -> Mapping[CgroupKey, int]:
         used: dict[CgroupKey, int] = {}

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Sequence
-from functools import lru_cache, partial
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Protocol
 
@@ -17,6 +17,9 @@ from agent.policy.cgroups.names import CgroupNameError
 from agent.process.bounded_calls import BoundedCalls
 
 MAX_FILE_BYTES = 1 << 20  # cgroup.procs of a cgroup with 100,000 tasks
+
+CpusetBatch = Sequence[tuple[PurePosixPath, CPUSet]]
+BatchWriter = Callable[[CpusetBatch], Sequence[bool]]  # returns for each cgroup whether it has its CPUs
 
 _HALF_A_PAGE = 2048
 _CPUS, _MEMS = "/cpuset.cpus", "/cpuset.mems"
@@ -109,20 +112,23 @@ class TimeLimitedCgroupFiles:
         else:
             self._calls.wait(call)
 
-    def write_cpus(self, directories: Sequence[str], cpus: CPUSet, *, verify: bool) -> Sequence[bool]:
-        """Write the same CPUs to many cgroups, and return for each whether that succeeded. Never raises.
+    def write_cpus(self, cpusets: Sequence[tuple[str, CPUSet]], *, verify: bool) -> Sequence[bool]:
+        """Write the CPUs of many cgroup directories, and return for each whether that succeeded. Never raises.
 
         Passing a write to another thread costs as much as the write itself, so all of them are passed at once. The caller
         repeats a failed one with `write`, which reports the error.
 
         verify: whether the CPUs must be effective afterwards.
         """
-        text, written, is_abandoned = str(cpus), [False] * len(directories), False
+        written = [False] * len(cpusets)
+        is_abandoned = False
+        to_text = cache(CPUSet.__str__)  # most cgroups get the same CPUs
 
         def write_all() -> None:
-            for index, directory in enumerate(directories):
+            for index, (directory, cpus) in enumerate(cpusets):
                 if is_abandoned:
                     return
+                text = to_text(cpus)
                 with contextlib.suppress(OSError):
                     self._files.write(f"{directory}{_CPUS}", text)
                     written[index] = not verify or self.read(f"{directory}{_CPUS}.effective") == text

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupAction, NoControllerError, translate_os_error
-from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles, TimeLimitedCgroupFiles
+from agent.node.cgroups.files import CgroupFiles, CpusetBatch, KernelCgroupFiles, TimeLimitedCgroupFiles
 from agent.node.cgroups.v1 import CgroupV1
 from agent.node.cgroups.v2 import CgroupV2
 from agent.policy.cgroups.limits import Limits
@@ -91,12 +91,10 @@ class Hierarchy(Protocol):
         """Remove the cgroup and its descendants, if it exists. Raises CgroupBusyError if they have tasks."""
 
 
-def write_cpus_in_batch(
-    hierarchy: Hierarchy, files: TimeLimitedCgroupFiles, groups: Sequence[PurePosixPath], cpus: CPUSet
-) -> Sequence[bool]:
-    """Write the same CPUs to many cgroups. Return for each whether they are in effect; if not, call `hierarchy.write`."""
-    directories = [str(hierarchy.directory("cpuset", group)) for group in groups]
-    return files.write_cpus(directories, cpus, verify=hierarchy.version == 2)
+def write_cpus_in_batch(hierarchy: Hierarchy, files: TimeLimitedCgroupFiles, batch: CpusetBatch) -> Sequence[bool]:
+    """Write the CPUs of many cgroups. Return for each whether they are in effect; if not, call `hierarchy.write`."""
+    cpusets = [(str(hierarchy.directory("cpuset", group)), cpus) for group, cpus in batch]
+    return files.write_cpus(cpusets, verify=hierarchy.version == 2)
 
 
 _V1_PROBE_FILES = {

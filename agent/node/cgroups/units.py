@@ -24,7 +24,7 @@ from agent.model.plurals import format_count
 from agent.model.problems import Problem
 from agent.node.cgroups.drop_ins import DropInError, DropIns
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupPermissionError, NoControllerError
-from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
+from agent.node.cgroups.files import BatchWriter, CgroupFiles, CpusetBatch, KernelCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.preserve import preserve_other_settings
 from agent.node.cgroups.systemd import PRIVATE_SOCKET, SystemdBus, SystemdError
@@ -118,6 +118,21 @@ class UnitWriter:
         self._store(group, settings, self._write_drop_ins)  # first, so that a reload in between reverts nothing
         self._hierarchy.write(group, settings)
 
+    def write_batch(self, write_cpus: BatchWriter, batch: CpusetBatch) -> Sequence[bool]:
+        """Write the CPUs of scopes and pods' slices, and their drop-ins. Return False for each cgroup that needs `write`."""
+        self._store_direct_writes()
+        stored = []
+        for group, cpus in batch:
+            if self._can_load_later(group):
+                self._unloaded[group] = cpus
+            elif not is_runtime_scope(group):
+                break  # the later writes may depend on this one
+            self._store(group, Settings(cpus), self._write_drop_ins)
+            if group in self._not_persisted:
+                break
+            stored.append((group, cpus))
+        return [*write_cpus(stored), *[False] * (len(batch) - len(stored))]
+
     def load_cpusets(self, groups: Iterable[PurePosixPath]) -> None:
         """Set the CPUs of some `unloaded` slices as properties. Stop at the first error, because systemd may hang."""
         for group in groups:
@@ -209,8 +224,8 @@ class UnitWriter:
 
     def _can_load_later(self, group: PurePosixPath) -> bool:
         """Return whether this is the slice of a kubelet's pod, for which drop-ins work."""
-        parsed = parse_cgroup(group)
-        if group.suffix != ".slice" or parsed is None or not parsed.uid:
+        parsed = parse_cgroup(group) if group.suffix == ".slice" else None
+        if parsed is None or not parsed.uid:
             return False
         return group not in self._not_persisted and self._drop_ins.is_transient(group.name)
 

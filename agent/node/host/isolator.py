@@ -436,10 +436,10 @@ class Isolator:
             self._unmovable.add((setting.key, setting.handlers))
             return False
         is_irq = self._irqs.pop(setting.key, None) is not None  # its last reading is void, even if the next one fails
-        if (after := self.settings.read_setting(setting.key)) is None:
+        if (after := self.settings.read_back(setting)) is None:
             del settings[setting.key]
             return False
-        settings[setting.key] = replace(after, exempt=setting.exempt)
+        settings[setting.key] = after if after.exempt == setting.exempt else replace(after, exempt=setting.exempt)
         if is_irq:
             self._irqs[setting.key] = after
         if after.cpus == setting.cpus:

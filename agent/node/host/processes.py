@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from agent.model.cpuset import CPUListError, CPUSet, union
-from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
+from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles, parse_cpuset_cached
 from agent.policy.host_units.confinement import parent_cgroup
 from agent.policy.host_units.own_affinity import CgroupProcesses, find_own_affinities
 
@@ -98,7 +98,7 @@ class AffinityReader:
         """Return a cgroup's effective CPUs. Without the cpuset controller, they are those of its parent."""
         if cgroup not in known:
             try:
-                known[cgroup] = CPUSet.parse(self._files.read(f"{self._mount}/{cgroup}/cpuset.cpus.effective"))
+                known[cgroup] = parse_cpuset_cached(self._files.read(f"{self._mount}/{cgroup}/cpuset.cpus.effective"))
             except (OSError, CPUListError):
                 known[cgroup] = self._read_allowed_cpus(parent_cgroup(cgroup), known) if cgroup else CPUSet()
         return known[cgroup]

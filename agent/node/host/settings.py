@@ -19,7 +19,7 @@ from agent.file_types import exists, is_dir
 from agent.model.cpuset import CPUListError, CPUSet
 from agent.model.plurals import format_cpus
 from agent.node.cgroups.errors import CgroupError
-from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles
+from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles, parse_cpuset_cached
 from agent.node.cgroups.v2 import CgroupV2
 from agent.node.machine.sysfs import parse_mask
 from agent.policy.host_isolation import (
@@ -103,6 +103,7 @@ class HostSettings:
         self.cgroup_mount = cgroup_mount
         self._files = files or HostFiles()
         self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
+        self._nodes = root / "sys/devices/system/node"
 
     def host_path(self, name: str) -> Path:
         """Return the path of a host directory: its bind mount if there is one, and otherwise its standard path."""
@@ -220,25 +221,28 @@ class HostSettings:
 
         Return None if its cgroup or IRQ no longer exists. Raises HostSettingError.
         """
-        part, path = key[0], self._setting_path(key)
-        if part is IsolationTarget.WORKQUEUES or key == (IsolationTarget.INTERRUPTS, DEFAULT_IRQ):
+        part, name = key
+        if part is IsolationTarget.INTERRUPTS and name != DEFAULT_IRQ:
+            return self._read_irq(key)
+        path = self._setting_path(key)
+        if part is not IsolationTarget.SERVICES:
             # Since Linux 6.8, the workqueues' `cpumask` lacks the CPUs of isolated partitions, whatever was written.
             requested, effective = path.with_name("cpumask_requested"), self._read_cpus(path, parse_mask)
             return AffinitySetting(
                 key, self._read_cpus(requested, parse_mask) if requested.exists() else effective, effective
             )
         try:
-            return (
-                self._read_cgroup_cpuset(key, path)
-                if part is IsolationTarget.SERVICES
-                else self._read_irq_affinity(key, path)
-            )
+            return self._read_cgroup_cpuset(key, path)
         except HostSettingError as error:
             if not is_dir(path.parent):
                 return None
-            if part is IsolationTarget.SERVICES and not exists(path):
+            if not exists(path):
                 raise NoCpusetError("the cpuset controller is not enabled") from error
             raise
+
+    def read_back(self, setting: AffinitySetting) -> AffinitySetting | None:
+        """Like `read_setting`, for a setting that was just read and written. An IRQ's device is not read again."""
+        return self._read_irq(setting.key, setting) if setting.handlers else self.read_setting(setting.key)
 
     def write(self, setting: AffinitySetting, cpus: CPUSet) -> None:
         """Set the CPU affinity of one cgroup, IRQ or workqueue, if it still exists. Raises HostSettingError."""
@@ -334,20 +338,31 @@ class HostSettings:
         effective, inherited = (self._read_cpus(each / "cpuset.cpus.effective") for each in path.parents[:2])
         return AffinitySetting(key, self._read_cpus(path), effective, inherited, exempt=is_partition)
 
-    def _read_irq_affinity(self, key: Key, path: Path) -> AffinitySetting:
-        cpus, local = self._read_cpus(path), CPUSet()
-        with _translate_read_errors(path.parent):
-            handlers = tuple(self._files.children(str(path.parent)))
-        with suppress(OSError, ValueError, HostSettingError):  # a kernel without NUMA
-            if (node := int(self._files.read(f"{path.parent}/node"))) >= 0:
-                local = self._read_cpus(self.root / f"sys/devices/system/node/node{node}/cpulist")
+    def _read_irq(self, key: Key, known: AffinitySetting | None = None) -> AffinitySetting | None:
+        """A start can wait for a thousand of these calls, so the paths are strings."""
+        directory = f"{self._irqs}/{key[1]}"
+        try:
+            cpus = self._read_cpus(f"{directory}/smp_affinity_list")
+            handlers, local = (known.handlers, known.local) if known else self._read_irq_device(directory)
+            delivered = CPUSet()  # empty if the IRQ is inactive
+            path = f"{directory}/effective_affinity_list"
+            with _translate_read_errors(path), suppress(OSError):  # not every architecture has the file
+                delivered = parse_cpuset_cached(self._files.read(path))
+        except HostSettingError:
+            if not is_dir(Path(directory)):
+                return None
+            raise
         is_passed_through = any(name.startswith("vfio") for name in handlers)
-        delivered = CPUSet()  # empty if the IRQ is inactive
-        with suppress(OSError):  # not every architecture has the file
-            text = self._files.read(f"{path.parent}/effective_affinity_list")
-            with _translate_read_errors(path.with_name("effective_affinity_list")):
-                delivered = CPUSet.parse(text)
         return AffinitySetting(key, cpus, delivered or cpus, handlers=handlers, local=local, exempt=is_passed_through)
+
+    def _read_irq_device(self, directory: str) -> tuple[tuple[str, ...], CPUSet]:
+        """Return the names of an IRQ's handlers, and the CPUs of its NUMA node."""
+        with _translate_read_errors(directory):
+            handlers = tuple(self._files.children(directory))
+        with suppress(OSError, ValueError, HostSettingError):  # a kernel without NUMA
+            if (node := int(self._files.read(f"{directory}/node"))) >= 0:
+                return handlers, self._read_cpus(f"{self._nodes}/node{node}/cpulist")
+        return handlers, CPUSet()
 
     def _read_cpus_outside_partitions(self) -> CPUSet:
         """Return all CPUs, including offline ones, except those in cpuset partitions.
@@ -359,7 +374,7 @@ class HostSettings:
         )
         return (possible - online) | self._read_cpus(self.cgroup_mount / "cpuset.cpus.effective")
 
-    def _read_cpus(self, path: Path, parse: Callable[[str], CPUSet] = CPUSet.parse) -> CPUSet:
+    def _read_cpus(self, path: Path | str, parse: Callable[[str], CPUSet] = parse_cpuset_cached) -> CPUSet:
         with _translate_read_errors(path):
             return parse(self._files.read(str(path)))
 
@@ -375,7 +390,7 @@ def check_service_isolation_support(cgroup_mount: Path) -> HostSettingError | No
 
 
 @contextmanager
-def _translate_read_errors(path: Path) -> Iterator[None]:
+def _translate_read_errors(path: Path | str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -384,7 +399,7 @@ def _translate_read_errors(path: Path) -> Iterator[None]:
         raise HostSettingError(f"{path}: {error}") from error
 
 
-def _to_setting_error(path: Path, error: OSError) -> HostSettingError:
+def _to_setting_error(path: Path | str, error: OSError) -> HostSettingError:
     return HostSettingError(
         f"{path}: {error.strerror}", hint=host_mounts_hint() if error.errno == errno.EROFS else None
     )

@@ -82,7 +82,11 @@ def find_unit_settings(files: UnitFiles, cgroups: Collection[str], nodes: Mappin
     aliases: dict[str, list[str]] = {}
     for alias, unit in files.aliases.items():
         aliases.setdefault(unit, []).append(alias)
-    for name in sorted({*files.fragments, *files.drop_ins, *files.instances, *running}):
+    names = {*files.fragments, *files.drop_ins, *files.instances, *running}
+    if not any(drop_in.assignments for drop_ins in files.drop_ins.values() for drop_in in drop_ins):
+        # As on most hosts. A start waits for this function, so the units without relevant lines are skipped.
+        names = {name for name in names if files.fragments.get(name) or "@" in name}
+    for name in sorted(names):
         if name.endswith(WITH_CGROUP) and name != "-.slice" and (lines := _merge_files(files, name, aliases)):
             values = {key: [_expand(each.value, name) for each in lines if each.key == key] for key in _KEYS}
             affinity = _merge_affinity(values, nodes) if name.endswith(WITH_COMMANDS) else CPUSet()

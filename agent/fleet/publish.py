@@ -20,7 +20,7 @@ from agent.fleet.status import (
     encode_pod_status,
 )
 from agent.model.cpuset import CPUSet, node_mask, union
-from agent.model.derived import IncrementalCache
+from agent.model.derived import IncrementalCache, reuse_equal_values
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
 from agent.model.pod import Pod, QOSClass, ResourceList
 from agent.model.problems import ProblemKind
@@ -64,6 +64,7 @@ class StatusBuilder:
     def __init__(self, *, in_pod: bool) -> None:
         self._in_pod = in_pod
         self._verdicts: Mapping[str, Mapping[str, ContainerVerdict]] = {}
+        self._late_starts: Mapping[str, object] = {}
         self._pinnings: IncrementalCache[str, PodPinning | None] = IncrementalCache()
         self._texts: IncrementalCache[str, str | None] = IncrementalCache()
         self._allocations = AllocationsEncoder()
@@ -75,17 +76,15 @@ class StatusBuilder:
 
         total_requests: the sum of the requests of all pods.
         """
-        before = self._verdicts  # reuse equal mappings, because IncrementalCache compares by identity
-        self._verdicts = {
-            uid: before[uid] if before.get(uid) == own else own for uid, own in agent_status.verification.by_pod.items()
-        }
+        self._verdicts = reuse_equal_values(self._verdicts, agent_status.verification.by_pod)
+        self._late_starts = reuse_equal_values(self._late_starts, agent_status.late_starts)
         pinnings = self._pinnings.update(
             lambda uid: _build_pod_status_if_needed(state.pods[uid], state.grants, managers, agent_status),
             state.pods,
             *state.grants.allocation_maps,
             self._verdicts,
             agent_status.misaligned,
-            agent_status.late_starts,
+            self._late_starts,
             agent_status.widened,
             context=(managers, agent_status.not_enforced_reason),
         )

@@ -37,6 +37,11 @@ def without_keys(entries: Mapping[K, V], keys: Iterable[K]) -> Mapping[K, V]:
     return rest
 
 
+def reuse_equal_values(before: Mapping[K, V], after: Mapping[K, V]) -> Mapping[K, V]:
+    """Return `after` with the objects of `before` where they are equal, so that they do not count as changed."""
+    return {key: before[key] if before.get(key, _ABSENT) == value else value for key, value in after.items()}
+
+
 def find_changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
     """Return the keys that were added, removed or changed. Values are compared by identity."""
     if before is after:

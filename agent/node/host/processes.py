@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Set
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -60,27 +60,37 @@ class AffinityReader:
         found, manager, allowed = {}, self.read_thread(1), dict[str, CPUSet]()
         for name in cgroups:
             if (pids := self._list_pids(name)) and (cpus := self._read_allowed_cpus(name, allowed)):
-                affinities, own = self._read_processes(pids, cpus, manager & cpus), dict[int, CPUSet]()
-                if find_own_affinities(affinities, cpus, manager):
-                    # A process that has just moved into a pod has the pod's CPUs.
-                    stayed = affinities.keys() & self._list_pids(name)
-                    affinities = {pid: affinities[pid] for pid in stayed if not self._is_kernel_thread(pid)}
-                    own = find_own_affinities(affinities, cpus, manager, get_explained(name))
-                found[name] = CgroupProcesses(affinities, own)
+                found[name] = self._read_processes(name, pids, cpus, manager, get_explained)
         return found
 
-    def _read_processes(self, pids: Iterable[int], allowed: CPUSet, inherited: CPUSet) -> Mapping[int, CPUSet]:
-        found = {}
+    def _read_processes(
+        self,
+        cgroup: str,
+        pids: Iterable[int],
+        allowed: CPUSet,
+        manager: CPUSet,
+        get_explained: Callable[[str], Collection[CPUSet]],
+    ) -> CgroupProcesses:
+        affinities = {}
         for pid in pids:
-            if not (ids := self._read_ids(pid)):
-                continue
-            if ids == _to_ids(allowed):
-                found[pid] = allowed
-            elif ids == _to_ids(inherited):
-                found[pid] = inherited
-            else:  # threads that divide the CPUs among themselves do not confine their process
-                found[pid] = CPUSet.of(ids) | union(self.read_threads(pid))
-        return found
+            if ids := self._read_ids(pid):
+                affinities[pid] = allowed if ids == _to_ids(allowed) else _to_cpus(frozenset(ids))
+        unexplained = set(affinities.values()) - {allowed, manager & allowed}
+        explained = get_explained(cgroup) if unexplained else ()
+        unexplained -= {cpus & allowed for cpus in explained}  # such as the CPUAffinity= of the runtime's many shims
+        if not unexplained:
+            return CgroupProcesses(affinities, {})
+
+        for pid, cpus in affinities.items():
+            if cpus in unexplained:  # threads that divide the CPUs among themselves do not confine their process
+                affinities[pid] = cpus | union(self.read_threads(pid))
+        if not find_own_affinities(affinities, allowed, manager):
+            return CgroupProcesses(affinities, {})
+        stayed = affinities.keys() & self._list_pids(
+            cgroup
+        )  # a process that has just moved into a pod has the pod's CPUs
+        affinities = {pid: affinities[pid] for pid in stayed if not self._is_kernel_thread(pid)}
+        return CgroupProcesses(affinities, find_own_affinities(affinities, allowed, manager, explained))
 
     def _read_ids(self, thread: int) -> Set[int]:
         try:
@@ -113,3 +123,8 @@ class AffinityReader:
 @lru_cache(maxsize=8)  # nearly all cgroups have the same CPUs
 def _to_ids(cpus: CPUSet) -> frozenset[int]:
     return frozenset(cpus)
+
+
+@lru_cache(maxsize=8)
+def _to_cpus(ids: frozenset[int]) -> CPUSet:
+    return CPUSet.of(ids)

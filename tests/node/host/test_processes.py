@@ -64,6 +64,15 @@ def test_an_affinity_with_another_cause_is_not_counted_again(host):
     assert confined(host) == ["feed.service (CPUAffinity=2-3)"]
 
 
+def test_threads_of_processes_with_the_affinity_of_their_unit_are_not_listed(host, monkeypatch):
+    host.unit("feed.service", "CPUAffinity=2-3")
+    *_, chosen = host.run(FEED, "2-3 2-3", "2-3 2-3", "5")
+    listed, read_threads = [], AffinityReader.read_threads
+    monkeypatch.setattr(AffinityReader, "read_threads", lambda self, pid: listed.append(pid) or read_threads(self, pid))
+    assert confined(host) == ["feed.service (CPUAffinity=2-3)", "feed.service (process affinity 5)"]
+    assert listed == [chosen]
+
+
 def test_a_cpuset_of_host_isolation_that_a_program_has_saved_is_not_its_own_affinity(host):
     isolator = host.isolator()
     isolator.apply(goal("2-7", SERVICES))

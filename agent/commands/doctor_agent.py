@@ -25,7 +25,7 @@ from agent.node.state.files import is_locked
 from agent.node.state.last_failure import LastFailure, read_failure
 from agent.node.state.store import NAME, lock_holder_pid
 from agent.policy.host_units.unit_graph import AGENT_UNIT
-from agent.process.own_pod import hint_for_deployment
+from agent.process.own_pod import hint_for_deployment, own_pod_name
 from agent.serve.control import ControlDeniedError
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
 from agent.serve.sockets import SocketInUseError, SocketPathError, check_sockets_not_in_use
@@ -128,11 +128,15 @@ def _explain_absence(loaded: LoadedConfig) -> CheckResult:
 
 def _describe_unit_fault(bus: SystemdBus, config_file: Path) -> str:
     """Return what systemd knows about an agent that could not save its failure, or "". Raises SystemdError."""
+    if own_pod_name() is not None:
+        return ""  # the host's unit is another agent, although its configuration has the same path
     read = partial(bus.get_unit_property, AGENT_UNIT)
     state = read("Unit", "SubState")
     if state not in ("failed", "auto-restart", "auto-restart-queued", "start"):
         return ""
     commands = [" ".join(arguments) for _, arguments, *_ in read("Service", "ExecStart")]
+    if not commands:
+        return ""  # systemd remembers the failure of a unit that has been removed or masked
     if os.path.realpath(parse_config_path(" ".join(commands))) != os.path.realpath(config_file):
         return ""  # the unit is another agent
     if state == "start":

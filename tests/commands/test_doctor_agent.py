@@ -12,6 +12,9 @@ from agent.accountant.store import AccountantStore
 from agent.commands import doctor_agent
 from agent.commands.config import check
 from agent.commands.doctor import command
+from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
+from agent.config.load import LoadedConfig
+from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.stored.state import SCHEMA, encode
 from agent.model.state import EMPTY_STATE
@@ -177,7 +180,11 @@ def test_failure_that_only_the_agent_can_see_is_reported(agent, fault, reason):
         ("failed", "of-another-agent.yaml", ""),
     ],
 )
-def test_systemd_is_asked_about_an_agent_that_has_left_no_trace(agent, tmp_path, state, file, expected):
+@pytest.mark.parametrize("pod", ["", "pinfold-abcde"])
+def test_systemd_is_asked_about_an_agent_that_has_left_no_trace(
+    agent, tmp_path, monkeypatch, pod, state, file, expected
+):
+    monkeypatch.setenv("PINFOLD_POD", pod)
     properties = {
         "SubState": ("s", state),
         "Result": ("s", "exit-code"),
@@ -188,7 +195,19 @@ def test_systemd_is_asked_about_an_agent_that_has_left_no_trace(agent, tmp_path,
         (tmp_path / name).symlink_to(TWO_SOCKETS / name)
     agent.config["node"]["root"] = str(tmp_path)
     with ScriptedManager(tmp_path, lambda _, body: ("v", (properties[body[1]],))).listening():
-        assert diagnose(agent) == ([f"pinfold.service {expected}"] if expected else [])
+        assert diagnose(agent) == ([f"pinfold.service {expected}"] if expected and not pod else [])
+
+
+def test_unit_that_was_removed_after_it_had_failed_is_no_failure(agent, tmp_path):
+    properties = {
+        "SubState": ("s", "failed"),
+        "Result": ("s", "exit-code"),
+        "ExecMainStatus": ("i", 2),
+        "ExecStart": ("a(sasb)", []),
+    }
+    agent.config["node"]["root"] = str(tmp_path)
+    with ScriptedManager(tmp_path, lambda _, body: ("v", (properties[body[1]],))).listening():
+        assert probe_agent(LoadedConfig(Config.model_validate(agent.config))).findings == (NOT_RUNNING,)
 
 
 @pytest.mark.parametrize(("field", "level"), [('"schema":99', "failure"), ("damaged", "warning")])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import reduce
 from operator import and_
 
@@ -16,7 +16,7 @@ from agent.model.state import Blocks, Grants, PodRecord, nodes_of
 from agent.policy.allocation.demands import POD_SHARED_POOL, count_slices, find_demands, serve_demands
 from agent.policy.allocation.locality import find_division
 from agent.policy.cpumanager.division import grow_like
-from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import best_memory_hint
@@ -67,8 +67,10 @@ def explain_competition(managers: Managers, grants: Grants, pod: Pod, devices: P
         for other in devices.containers.keys() - sizes.keys():
             if find_division(managers, devices, other) != find_division(managers, devices, container):
                 return "it shares its CPUs with a container that has other devices: request whole CPUs for each"
+    if (manager := managers.cpu) is None or not _can_compete(manager, sizes.values()):
+        return ""
     demands = find_demands(managers, devices, pod, sizes)
-    if (manager := managers.cpu) is None or name not in demands or len(demands) < 2:
+    if name not in demands or len(demands) < 2:
         return ""
     served = serve_demands(manager, demands, manager.usable(manager.allocatable), {})
     model = union(served.values())
@@ -85,6 +87,16 @@ def explain_competition(managers: Managers, grants: Grants, pod: Pod, devices: P
         threads = manager.allocation_granularity
         return f"containers on different NUMA nodes cannot share a core: request a multiple of {threads} CPUs for each"
     return ""
+
+
+def _can_compete(manager: CPUManager, sizes: Collection[int]) -> bool:
+    """Return whether these cpusets can share a core or fill a NUMA node. A trial is too slow for every reconciliation."""
+    if len(sizes) < 2:
+        return False
+    if any(size % manager.allocation_granularity for size in sizes):
+        return True
+    usable = manager.usable(manager.allocatable)
+    return any(0 < len(usable & CPUSet(node)) <= sum(sizes) for node in manager.topology.numa_masks.values())
 
 
 def describe_remote_memory(
@@ -117,11 +129,16 @@ def explain_wide_memory(grants: Grants, uid: str, nodes: NodeMask, pods: Mapping
     """Return the cause if a container's memory is in one group of NUMA nodes with that of others; else ""."""
     if nodes.bit_count() < 2:
         return ""
-    members = [
-        other for other in grants.holders if other != uid and nodes_of(charged_blocks(grants.memory, other)) & nodes
-    ]
+    members = []
+    for other in sorted(grants.memory.entries):
+        if other != uid and nodes_of(charged_blocks(grants.memory, other)) & nodes:
+            members.append(other)
+        if len(members) > _MAX_LISTED_PODS:  # each member can have this mark, so counting all would be quadratic
+            break
     if members:
-        owners = _name_pods(members, pods)
+        owners = _name_pods(members[:_MAX_LISTED_PODS], pods)
+        if len(members) > _MAX_LISTED_PODS:
+            owners += " and other pods"
         return f"the memory of {owners} makes these nodes one group: recreate this pod once that memory is released"
     if sum(nodes_of(blocks) == nodes for blocks in grants.memory.entries.get(uid, {}).values()) > 1:
         return "the pod's containers share one group of nodes: run this one in a pod of its own"

@@ -205,11 +205,6 @@ class Reconciliation:
         devices = with_claimed_nodes(self.managers, pod, self.seen.devices, devices)
         return with_unpinned_cpus(devices, find_unpinned_cpus(self.state, self.seen.devices))
 
-    def list_device_choices(self, pod: Pod) -> list[PodDevices | None]:
-        """Return the devices beside which to try the resize or the replacement of a pod's allocation in turn."""
-        devices = self.seen.devices
-        return list_device_choices(self.managers, pod, devices, find_unpinned_cpus(self.state, devices))
-
     def describe_admission(self, event: DecisionKind, pod: Pod, result: AdmissionResult) -> Decision:
         """Return a decision with the inputs that a replay of the admission needs."""
         claimed = self.seen.devices.claims.get(pod.uid, NO_CLAIMS).devices
@@ -434,17 +429,19 @@ def replace_lost(run: Reconciliation, *, retry: bool) -> None:
 
     retry: whether there may be more room than at the last attempt. A pod's devices can become known at any time.
     """
-    devices = {}
+    waiting = []
     has_devices = False
     for uid, record in run.pod_records_in_scope().items():
         is_released_by_resize = uid in run.accepted and not holds(run.state.grants, uid)
         if not needs_new_allocation(run.state.grants, record) or is_released_by_resize:
             continue
         if not admitted_by_kubelet(record.source) or are_devices_known(run.managers, record.pod, run.seen.devices):
-            devices[uid] = run.list_device_choices(record.pod)
+            waiting.append(record.pod)
             has_devices |= uid in run.seen.devices.claims or requests_extended_resources(record.pod)
-    if not devices or run.seen.paused or not (retry or has_devices):
+    if not waiting or run.seen.paused or not (retry or has_devices):
         return
+    unpinned = find_unpinned_cpus(run.state, run.seen.devices)
+    devices = {pod.uid: list_device_choices(run.managers, pod, run.seen.devices, unpinned) for pod in waiting}
     before = run.state
     losses = find_losses(run.managers, before.grants, before.pods, run.tolerance_bytes)
     run.state = replace_allocations(run.managers, before, _in_serving_order(run, devices), losses, devices)
@@ -523,7 +520,8 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
         run.obstacles[pod.uid] = Difference(Reason.RESIZE_SHORT, PAUSED_MESSAGE)
     else:
         free = run.free_for(record)
-        devices, *without_claims = run.list_device_choices(pod)
+        unpinned = find_unpinned_cpus(run.state, run.seen.devices)
+        devices, *without_claims = list_device_choices(managers, pod, run.seen.devices, unpinned)
         devices = assume_unknown_gpus(managers, grants, pod, run.seen.devices) or devices
         adjusted, rejection = resize_granted(managers, free, record, devices)
         if rejection is not None and without_claims:

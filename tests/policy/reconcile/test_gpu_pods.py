@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -13,10 +14,12 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import NodeDevices, PodDevices
 from agent.model.resource_claims import ClaimedDevice, PodClaims
-from agent.model.state import State, nodes_of
+from agent.model.state import PodProblem, State, nodes_of
+from agent.policy.allocation import device_causes
 from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import policy_in_force, start
+from agent.policy.reconcile import steps
 from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.devices import find_unpinned_cpus
 from agent.policy.repair.apply import plan_repair
@@ -268,6 +271,40 @@ def test_a_claim_pod_in_the_memory_group_of_another_is_told_when_to_be_recreated
     server.delete("large")
     server.delete("a")
     assert (server.put("a", 4, [1]), server.mark("a")) == ({1: 4}, "")
+
+
+def test_the_mark_of_a_pod_in_a_large_memory_group_does_not_count_its_members():
+    server = Server(memory_policy="Static", claims=True)
+    server.put("a", 40, EIGHT)
+    for name in "bcde":
+        server.put(name, 2, [1])
+    assert "the memory of default/a, default/c, default/d and other pods makes" in server.mark("b")
+
+
+@pytest.mark.parametrize("total", [0, 8])
+def test_the_mark_of_a_small_pod_needs_no_trial_allocation(total):
+    server = Server(topology_scope="pod", cpu_options={"full-pcpus-only": "true"})
+    server.put("full", 96, [1])
+    server.devices.pods["a"] = {"other": {GPU: (0b10,)}, "app": {GPU: (0b10,)}}
+    with patch.object(device_causes, "serve_demands", wraps=device_causes.serve_demands) as trial:
+        server.put_pair(4, 4, total)
+    assert "is allocated CPUs on NUMA node 0" in server.mark("a")
+    assert trial.call_count == 0
+
+
+def test_pods_that_wait_for_new_allocations_share_one_search_for_unpinned_pods():
+    def count_searches(names):
+        server = Server(claims=True)
+        for name in names:
+            server.put(name, 2, [1])
+        mark = PodProblem("HardwareGone", "its CPUs are gone")
+        pods = {uid: replace(record, degraded=mark) for uid, record in server.state.pods.items()}
+        server.node.plan = replace(server.node.plan, state=replace(server.state, pods=pods))
+        with patch.object(steps, "find_unpinned_cpus", wraps=find_unpinned_cpus) as search:
+            server.node.reconcile(server.devices, *server.pods.values())
+        return search.call_count
+
+    assert count_searches("abcd") == count_searches("a") > 0
 
 
 def test_a_slice_with_a_claim_is_not_marked_for_memory_beside_the_other_cpus_of_its_pod():

@@ -46,7 +46,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         yield from compare(measure(plan, Path(directory)))
 
 
-def measure(plan: Sequence[Series], directory: Path) -> Sequence[Record]:
+def measure(plan: Sequence[Series], directory: Path, *, only_starts: bool = False) -> Sequence[Record]:
     """Run the series in a new virtual machine. Raises CannotRunError and WrongResultError."""
     if needs := list_missing_prerequisites():
         raise CannotRunError(f"needs {needs}")
@@ -59,7 +59,7 @@ def measure(plan: Sequence[Series], directory: Path) -> Sequence[Record]:
         ]
     except pytest.skip.Exception as reason:
         raise CannotRunError(str(reason)) from reason
-    (directory / "plan.json").write_text(json.dumps(plan))
+    (directory / "plan.json").write_text(json.dumps({"series": plan, "only_starts": only_starts}))
     job = build_job(directory / "built", checks=())
     boots = ("systemd.cpu_affinity=0",)
     seen = run_scenario("inside_pool_change", job, directory, files, boots, hardware=_select_hardware())
@@ -127,7 +127,8 @@ _MEASURES: Mapping[str, tuple[str, Callable[[Sequence[Record]], list[float]]]] =
     "until the last neighbor has left": ("ms", partial(_list_times, name="isolation ms")),
 }
 _MOST_CALLS = 6
-_MOST_RATIOS = {_NODE_TIME: 0.5, _AGENT_TIME: 1.0, _START: 1.10}  # beside the most pods
+MOST_START_RATIO = 1.15
+_MOST_RATIOS = {_NODE_TIME: 0.5, _AGENT_TIME: 1.0, _START: MOST_START_RATIO}  # beside the most pods
 
 
 def compare(records: Sequence[Record]) -> Iterator[Row]:

@@ -116,11 +116,12 @@ def start() -> Any:
     return {}
 
 
-def select_manager(side: str) -> None:
+def select_manager(side: str, reconcile_period: str = "10s") -> None:
     """Stop the agent, and restart the kubelet with the side's CPU policy. The pods keep running."""
     run("systemctl", "stop", "pinfold", "kubelet")
     KUBELET_CONFIG.with_name("cpu_manager_state").unlink(missing_ok=True)
-    edit_kubelet_config({"cpuManagerPolicy": "static" if side == KUBELET else "none"})
+    policy = "static" if side == KUBELET else "none"
+    edit_kubelet_config({"cpuManagerPolicy": policy, "cpuManagerReconcilePeriod": reconcile_period})
     run("systemctl", "start", "kubelet")
     until(lambda: len(list_pods()) == len(list(MANIFESTS.iterdir())), "the kubelet", interval=2)
 
@@ -163,6 +164,33 @@ def finish_window(before: Counter[str]) -> dict[str, float]:
     return count_since(before)
 
 
+def wait_for_first_output(name: str) -> float:
+    """Return the Unix time that the runtime has recorded for a pinned pod's first line."""
+
+    def read_log() -> str:
+        return "".join(log.read_text() for log in Path("/var/log/pods").glob(f"default_{name}-node_*/pinned/0.log"))
+
+    until(read_log, f"the output of {name}", interval=2)  # seldom, because every instruction adds to the time
+    timestamp, _, line = read_log().partition(" ")
+    assert "cpus=2 " in line, f"{name} has started unpinned: {line}"
+    return datetime.fromisoformat(timestamp).timestamp()
+
+
+def wait_for_end_of_pinned_pod() -> None:
+    until(lambda: not any((CGROUP / "kubepods.slice").glob("kubepods-pod*")), "the end of the pod", interval=0.5)
+
+
+def time_start(name: str) -> float:
+    """Start a pinned pod and remove it. Return the milliseconds until its first output."""
+    time.sleep(random.Random(name).uniform(2, 4))
+    began = time.time()
+    write_spec(name, {"containers": [describe_container("pinned") | {"resources": guaranteed("1")}]}, {})
+    started = wait_for_first_output(name)
+    (MANIFESTS / f"{name}.json").unlink()
+    wait_for_end_of_pinned_pod()
+    return 1000 * (started - began)
+
+
 def run_round(neighbors: list[int], name: str) -> dict[str, dict[str, float]]:
     """Return the counters of an idle window, an arrival and a departure."""
     time.sleep(random.Random(name).uniform(0, WINDOW_SECONDS / 2))  # or each round would meet the same periodic work
@@ -173,35 +201,44 @@ def run_round(neighbors: list[int], name: str) -> dict[str, dict[str, float]]:
     wait_for_affinity(neighbors, os.cpu_count() - 1)
     isolated = time.time() - began
     arrival = finish_window(before)
-    (log,) = Path("/var/log/pods").glob(f"default_{name}-node_*/pinned/0.log")
-    timestamp, _, line = log.read_text().partition(" ")
-    assert "cpus=2 " in line, f"{name} has started unpinned: {line}"
-    started = datetime.fromisoformat(timestamp).timestamp() - began
+    started = wait_for_first_output(name) - began
 
     before = read_counters()
     (MANIFESTS / f"{name}.json").unlink()
     wait_for_affinity(neighbors, os.cpu_count())
-    until(lambda: not any((CGROUP / "kubepods.slice").glob("kubepods-pod*")), "the end of the pod", interval=0.5)
+    wait_for_end_of_pinned_pod()
     departure = finish_window(before)
     times = {"start ms": 1000 * started, "isolation ms": 1000 * isolated}
     return {"idle": idle, "arrival": arrival | times, "departure": departure}
 
 
-def measure() -> Any:
-    """Run each series of plan.json: a number of shared pods, a side, and a number of rounds after one to warm up."""
+def run_series(series: int, count: int, side: str, rounds: int, *, only_starts: bool) -> list[dict[str, Any]]:
+    """Run rounds beside `count` shared pods, after one to warm up.
+
+    only_starts: the rounds follow each other quickly. The static kubelet must then not move the neighbors, which takes it longer.
+    """
+    select_manager(side, "1h" if only_starts else "10s")
+    add_neighbors(count)
+    if side != KUBELET:
+        start_agent_of(side)
+    elif only_starts:
+        time.sleep(WINDOW_SECONDS)  # it updates all containers once after its start
+    neighbors = list_neighbors()
+    assert len(neighbors) == count, neighbors
     records = []
-    for series, (count, side, rounds) in enumerate(json.loads((JOB / "plan.json").read_text())):
-        select_manager(side)
-        add_neighbors(count)
-        if side != KUBELET:
-            start_agent_of(side)
-        neighbors = list_neighbors()
-        assert len(neighbors) == count, neighbors
-        for number in range(1 + rounds):
-            record = {"pods": count, "side": side, **run_round(neighbors, f"pinned-{series}-{number}")}
-            say(json.dumps(record))
-            if number:
-                records.append(record)
+    for number in range(1 + rounds):
+        name = f"pinned-{series}-{number}"
+        results = {"arrival": {"start ms": time_start(name)}} if only_starts else run_round(neighbors, name)
+        records.append({"pods": count, "side": side, **results})
+        say(json.dumps(records[-1]))
+    return records[1:]
+
+
+def measure() -> Any:
+    plan = json.loads((JOB / "plan.json").read_text())
+    records = []
+    for number, series in enumerate(plan["series"]):
+        records += run_series(number, *series, only_starts=plan["only_starts"])
     return records
 
 

@@ -38,9 +38,10 @@ def rows(scale: Scale) -> Iterator[Row]:
         raise CannotRunError(str(reason)) from reason
 
 
-def compare(static: Results, plain: Results, with_plugin: Results) -> Iterator[Row]:
+def compare(static: Results, plain: Results, with_plugin: Results, defaults: Results | None = None) -> Iterator[Row]:
     """Return one row for each of pinfold's results, with the static kubelet as its reference."""
-    for setup, results in (("without the plugin", plain), ("with the plugin", with_plugin)):
+    setups = {"without the plugin": plain, "with the plugin": with_plugin, "with the chart's defaults": defaults or {}}
+    for setup, results in setups.items():
         for what, outcomes in results.items():
             if any(each["misaligned silently"] for each in outcomes):
                 raise WrongResultError(f"{what}, {setup}: a pod is misaligned, and `pinfold status` does not say so")

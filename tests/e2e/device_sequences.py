@@ -216,8 +216,8 @@ def run_seeds(driver: Driver, seeds: Sequence[int]) -> Results:
     return results
 
 
-def compare_in_new_cluster(seeds: Sequence[int]) -> tuple[Results, Results, Results]:
-    """Start a cluster, and return the results of the static kubelet, of pinfold, and of pinfold with the device plugin."""
+def compare_in_new_cluster(seeds: Sequence[int]) -> tuple[Results, Results, Results, Results]:
+    """Start a cluster. Return the results of the static kubelet, and of pinfold: alone, with its plugin, and with defaults."""
     with memory_directory() as directory, (cluster := Cluster(directory)).supervised():
         cluster.node("up")
         guide = Guide(cluster)
@@ -225,8 +225,11 @@ def compare_in_new_cluster(seeds: Sequence[int]) -> tuple[Results, Results, Resu
             guide.follow(heading)
         with numa_worker(cluster, STATIC_KUBELET) as numa:
             static = run_seeds(Driver(numa, is_static=True), seeds)
+        with numa_worker(cluster, "") as numa:
+            numa.install()
+            defaults = run_seeds(Driver(numa), seeds)
         with numa_worker(cluster, KUBELET) as numa:
             numa.install(topologyManagerPolicy=POLICY)
             plain = run_seeds(Driver(numa), seeds)
             with with_plugin(numa):
-                return static, plain, run_seeds(Driver(numa, has_tokens=True), seeds)
+                return static, plain, run_seeds(Driver(numa, has_tokens=True), seeds), defaults

@@ -11,7 +11,17 @@ import sys
 
 import pytest
 
-from tests.rotation import BASE_VARIABLE, EXTRA_MINUTES, GROUPS, VARIABLE, Rotation, RotationError, first_group, parse
+from tests.rotation import (
+    BASE_VARIABLE,
+    EXTRA_MINUTES,
+    GROUPS,
+    SLOWEST_GROUP,
+    VARIABLE,
+    Rotation,
+    RotationError,
+    first_group,
+    parse,
+)
 from tests.rotation_checks import CHECKS
 from tests.systemd.cache import REPOSITORY
 
@@ -174,7 +184,9 @@ def test_changes_never_exceed_the_extra_time_and_postponed_checks_come_first(che
         group, *extra = value.split(",")
         assert sum(CHECKS[name].minutes for name in extra) <= EXTRA_MINUTES
         assert {*waiting, *changed} <= {*parse(value), *list_postponed(lines)}
-        if backlog := [name for name in waiting if name in parse(f"{group},all") - parse(group)]:
+        if group == SLOWEST_GROUP:
+            assert extra == []
+        elif backlog := [name for name in waiting if name in parse(f"{group},all") - parse(group)]:
             assert extra[0] == backlog[0]
             runs_with_backlog += 1
         waiting = list_postponed(lines)

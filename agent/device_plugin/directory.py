@@ -20,6 +20,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.node.state.files import try_flock
+
 DEFAULT_DIRECTORY = "/var/lib/kubelet/device-plugins"
 
 
@@ -96,7 +98,7 @@ class PluginDirectory:
         """Hold the lock, if it is free, and yield whether it was. The agent holds it only while it registers."""
         descriptor = os.open(self.subdirectory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            yield _try_flock(descriptor, fcntl.LOCK_EX if is_process else fcntl.LOCK_SH)
+            yield try_flock(descriptor, fcntl.LOCK_EX if is_process else fcntl.LOCK_SH)
         finally:
             os.close(descriptor)
 
@@ -119,12 +121,4 @@ def is_listening(path: Path) -> bool:
             return True
         except OSError:
             return False
-    return True
-
-
-def _try_flock(descriptor: int, kind: int) -> bool:
-    try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
     return True

@@ -107,7 +107,7 @@ def is_locked(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     try:
-        return not _try_lock(fd, fcntl.LOCK_SH)
+        return not try_flock(fd, fcntl.LOCK_SH)
     finally:
         os.close(fd)
 
@@ -118,15 +118,16 @@ def lock_exclusively(fd: int) -> bool:
     `is_locked` holds a shared lock for a moment. That must not fail an agent's start, so a shared lock is waited for.
     """
     deadline = time.monotonic() + _PROBE_SECONDS
-    while not _try_lock(fd, fcntl.LOCK_EX):
-        if time.monotonic() >= deadline or not _try_lock(fd, fcntl.LOCK_SH):
+    while not try_flock(fd, fcntl.LOCK_EX):
+        if time.monotonic() >= deadline or not try_flock(fd, fcntl.LOCK_SH):
             return False
         fcntl.flock(fd, fcntl.LOCK_UN)
         time.sleep(0.01)
     return True
 
 
-def _try_lock(fd: int, kind: int) -> bool:
+def try_flock(fd: int, kind: int) -> bool:
+    """Take a flock(2) of this kind, LOCK_SH or LOCK_EX, or return False if that would block. Raises OSError."""
     try:
         fcntl.flock(fd, kind | fcntl.LOCK_NB)
     except BlockingIOError:

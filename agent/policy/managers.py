@@ -32,6 +32,8 @@ from agent.policy.topologymanager.options import (
     validate_topology_options,
 )
 
+_MIB = 1 << 20
+
 
 class StartError(BadInputError):
     """The managers cannot start with this configuration on this machine."""
@@ -246,11 +248,22 @@ def _start_memory_manager(machine: Machine, config: ManagerConfig) -> MemoryMana
 
 
 def _suggest_reserved_memory(machine: Machine, node_reserved: Mapping[str, int]) -> str:
-    amounts = {resource: print_bytes(amount) for resource, amount in node_reserved.items() if amount}
+    """Return a setting that divides the reserved memory evenly, because the host takes pages wherever it has CPUs."""
+    amounts = {resource: amount for resource, amount in node_reserved.items() if amount}
     threshold = "" if "memory" in amounts else "`evictionHard: {memory.available: 100Mi}` and "
-    limits = ", ".join(f'{resource}: "{amount}"' for resource, amount in {"memory": "100Mi", **amounts}.items())
-    node = min((node for node, sizes in machine.numa_memory.items() if sizes.get("memory")), default=0)
-    return f"{threshold}`reservedMemory: [{{numaNode: {node}, limits: {{{limits}}}}}]`"
+    total = amounts.pop("memory", 100 * _MIB)
+    nodes = [node for node in machine.numa_nodes if not machine.incomplete_nodes >> node & 1]
+    first, *others = nodes or [node for node in machine.numa_nodes if machine.nodes_with_memory >> node & 1]
+    share = total // (1 + len(others)) // _MIB * _MIB
+    entries = [_format_reservation(first, {"memory": total - share * len(others), **amounts})]
+    if share:
+        entries += (_format_reservation(node, {"memory": share}) for node in others)
+    return f"{threshold}`reservedMemory: [{', '.join(entries)}]`"
+
+
+def _format_reservation(node: int, amounts: Mapping[str, int]) -> str:
+    limits = ", ".join(f'{resource}: "{print_bytes(amount)}"' for resource, amount in amounts.items())
+    return f"{{numaNode: {node}, limits: {{{limits}}}}}"
 
 
 def why_nothing_is_pinned(managers: Managers) -> str:

@@ -30,7 +30,7 @@ from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import Managers, start, why_nothing_is_pinned
 from agent.policy.topologymanager.options import TopologyScope
-from agent.setup.kubelet.settings import discover_kubelet, load_with_kubelet_defaults
+from agent.setup.kubelet.settings import discover_kubelet, inherit_from_kubelet, load_with_kubelet_defaults
 from agent.setup.managers import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 
 
@@ -88,6 +88,9 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
     Without --sysroot and --sample, the configured sockets, groups, certificates, cgroups and directories are also checked.
     Whether the ports and sockets are free is checked only if no agent is running. Nothing is changed.
 
+    With --sysroot, the kubelet's settings are read from the capture, if it has them. Paths in kubeletConfig and
+    kubeletConfigDir still refer to this machine.
+
     \b
     Example:
       pinfold config check --config ./config.yaml
@@ -99,8 +102,9 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
         target = Target.SAMPLE
     elif root is not None:
         target = Target.CAPTURE
-    loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
+    loaded = load(find_config(config), parse_config_overrides(flags))
     with open_sample_machine() if sample else open_sysroot(root or Path(loaded.config.node.root)) as directory:
+        loaded = inherit_from_kubelet(loaded, capture=None if target is Target.THIS_NODE else directory)
         errors = []
         for finding in check_config(loaded, directory, target):
             if finding.impact is Impact.WARNING:

@@ -24,7 +24,7 @@ from agent.policy.discovery import policy_machine
 from agent.policy.grants import refit
 from agent.policy.managers import start
 from agent.replay.snapshot import AdmissionSnapshot
-from agent.setup.kubelet.settings import load_with_kubelet_defaults
+from agent.setup.kubelet.settings import inherit_from_kubelet
 from agent.setup.managers import manager_config, node_capacity, read_free_hugepages
 
 _SAMPLE_CONFIG = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0"}  # as with `pinfold run --sample`
@@ -52,13 +52,15 @@ def open_offline_node(
         others = "" if state_path is not None else ", but not its pods"
         print_line(f"note: using the configuration in {root}{others}", err=True)
     else:
-        loaded = load_with_kubelet_defaults(config_path, flags)
+        loaded = load(config_path, flags)
         config = loaded.config
     with open_sample_machine() if sample else open_sysroot(root or Path(config.node.root)) as directory:
+        is_this_node = root is None and not sample
+        config = inherit_from_kubelet(replace(loaded, config=config), None if is_this_node else directory).config
         machine = policy_machine(read_topology(directory))
         with loaded.locating_errors():
             managers = start(machine, manager_config(machine, config))
-        if root is None and not sample:
+        if is_this_node:
             managers = avoid_local_units(managers, config)
         state = EMPTY_STATE if state_path is None else read_state(state_path)
         fitted = replace(state, grants=refit(managers, state.grants))

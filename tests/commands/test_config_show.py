@@ -6,11 +6,13 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from agent.cli import main
 from agent.config.schema import POLICIES
 from agent.policy.topologymanager.options import TopologyPolicyName
 from tests.node.machine.sysfs_machines import FIXTURES
+from tests.support.agents import TWO_SOCKETS
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
@@ -73,3 +75,43 @@ def test_config_check_reports_when_no_pod_can_be_pinned(
 
 def test_config_schema_lists_every_topology_manager_policy() -> None:
     assert POLICIES["topologyManagerPolicy"] == tuple(TopologyPolicyName)
+
+
+def test_check_of_a_capture_reads_its_kubelet_and_not_that_of_this_node(capsys, tmp_path) -> None:
+    def write_kubelet_config(root, setting):
+        (root / "var/lib/kubelet").mkdir(parents=True)
+        head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration"
+        (root / "var/lib/kubelet/config.yaml").write_text(f"{head}\n{setting}\n")
+
+    here, capture, file = tmp_path / "here", tmp_path / "capture", tmp_path / "config.yaml"
+    capture.mkdir()
+    for name in ("sys", "proc"):
+        (capture / name).symlink_to(TWO_SOCKETS / name)
+    write_kubelet_config(here, "cgroupsPerQOS: false")
+    file.write_text(json.dumps({"node": {"root": str(here)}, "sources": {"pods": {}}}))
+    for machine in (f"--sysroot={capture}", "--sample"):
+        status, _, warnings = run(capsys, "check", f"--config={file}", machine)
+        assert (status, warnings) == (0, "")
+    write_kubelet_config(capture, "cpuCFSQuotaPeriod: 50ms")
+    assert "cpuCFSQuotaPeriod: 50ms" in run(capsys, "check", f"--config={file}", f"--sysroot={capture}")[2]
+
+
+@pytest.mark.parametrize(
+    ("machine", "threshold", "expected"),
+    [
+        ("two-socket-smt", "4Gi", {0: "2Gi", 1: "2Gi"}),
+        ("two-socket-smt", "101Mi", {0: "51Mi", 1: "50Mi"}),
+        ("two-socket-smt", "1Mi", {0: "1Mi"}),
+        pytest.param("gb200-like", "4Gi", {0: "2Gi", 1: "2Gi"}, id="not in the memory of a GPU"),
+        ("hybrid-p-e-cores", "4Gi", {0: "4Gi"}),
+    ],
+)
+def test_suggested_reserved_memory_is_divided_among_numa_nodes(capsys, tmp_path, machine, threshold, expected) -> None:
+    file = tmp_path / "config.yaml"
+    file.write_text(f"memoryManagerPolicy: Static\nevictionHard: {{memory.available: {threshold}}}\n")
+    check = ("check", f"--config={file}", f"--sysroot={FIXTURES / machine}")
+    setting = run(capsys, *check)[2].split("`")[1]
+    entries = yaml.safe_load(setting)["reservedMemory"]
+    assert {entry["numaNode"]: entry["limits"]["memory"] for entry in entries} == expected
+    file.write_text(file.read_text() + setting)
+    assert run(capsys, *check)[0] == 0

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.config.kubelet.locate import POD_RESOURCES_SOCKET, SETTINGS_HINT, Kubelet, locate_kubelet
+from agent.config.kubelet.units import path_exists
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.process.own_pod import own_pod_name
@@ -53,12 +54,25 @@ def inherits_kubelet_settings(config: Config) -> bool:
 
 def load_with_kubelet_defaults(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
     """Read the configuration, with the kubelet's values as defaults. Raises ConfigError."""
-    loaded = load(path, flags)
-    return (
-        with_kubelet_defaults(loaded, discover_kubelet(loaded.config))
-        if inherits_kubelet_settings(loaded.config)
-        else loaded
-    )
+    return inherit_from_kubelet(load(path, flags))
+
+
+def inherit_from_kubelet(loaded: LoadedConfig, capture: Path | None = None) -> LoadedConfig:
+    """Find the kubelet, if the configuration needs one, and return the configuration with its values as defaults.
+
+    capture: the root directory of another machine, which is searched instead of this node.
+    """
+    config = loaded.config
+    if not inherits_kubelet_settings(config):
+        return loaded
+    if capture is None:
+        return with_kubelet_defaults(loaded, discover_kubelet(config))
+    node = config.node.model_copy(update={"root": str(capture)})
+    kubelet = locate_kubelet(config.model_copy(update={"node": node}))
+    inherited = with_kubelet_defaults(loaded, kubelet)
+    if kubelet.is_present or (kubelet.file is not None and path_exists(kubelet.file)):
+        return inherited
+    return replace(inherited, warnings=loaded.warnings)  # most captures have only sys/ and proc/
 
 
 def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:

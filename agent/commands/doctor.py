@@ -14,7 +14,7 @@ import click
 
 from agent.commands.agent_discovery import find_config
 from agent.commands.config_findings import Impact, check_config, describe_sources
-from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
+from agent.commands.doctor_agent import NOT_RUNNING, find_agent_processes, probe_agent
 from agent.commands.doctor_reboot import check_reboot
 from agent.commands.doctor_tokens import (
     check_needless_tokens,
@@ -142,7 +142,7 @@ def run_checks(loaded: LoadedConfig) -> list[CheckResult]:
             return AgentError("no agent is responding", hint="start the agent, and run this command again")
         return read_node(config)
 
-    node_findings = list(_check_node(config, kubelet, get_node))
+    node_findings = list(_check_node(loaded, kubelet, get_node))
     # An error that a check of the node has met too is listed once, under the name of that check.
     node_failures = {finding.cause or finding.text for finding in node_findings if finding.level is Severity.FAILURE}
     findings = [finding for finding in _check_config(loaded, kubelet) if finding.text not in node_failures]
@@ -183,8 +183,9 @@ def _is_simulated(config: Config) -> bool:
     return not config.enforcement.backend_traits.enforces_allocations and not any(root.glob("proc/[0-9]*"))
 
 
-def _check_node(config: Config, kubelet: Kubelet, get_node: _GetNode) -> Iterator[CheckResult]:
+def _check_node(loaded: LoadedConfig, kubelet: Kubelet, get_node: _GetNode) -> Iterator[CheckResult]:
     """Check the kernel, the cgroups, and the programs that the agent works with."""
+    config = loaded.config
     root, is_simulated = Path(config.node.root), _is_simulated(config)
     if is_simulated:
         yield CheckResult("kernel", Severity.OK, "the machine is simulated, so no process is pinned or checked")
@@ -214,7 +215,10 @@ def _check_node(config: Config, kubelet: Kubelet, get_node: _GetNode) -> Iterato
         yield from check_needless_tokens(get_node())
     state = Path(config.state.directory)
     if not is_simulated:
-        yield from doctor_checks.check_conflicting_services(root, [pid] if (pid := lock_holder_pid(state)) else [])
+        own_pids = find_agent_processes(loaded)
+        if pid := lock_holder_pid(state):
+            own_pids.append(pid)
+        yield from doctor_checks.check_conflicting_services(root, own_pids)
     yield from _check_placement_exporter(config, root, kubelet)
     yield from doctor_checks.check_unit_enabled(root)
     if section.backend_traits.enforces_allocations:

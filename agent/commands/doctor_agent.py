@@ -20,10 +20,11 @@ from agent.formats.stored.state import NewerStateError
 from agent.installation.settings import parse_config_path
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.doctor import CheckResult, Severity
+from agent.node.other_managers import find_agents_with_config
 from agent.node.state.direct_access import read_state
 from agent.node.state.files import is_locked
 from agent.node.state.last_failure import LastFailure, read_failure
-from agent.node.state.store import NAME, lock_holder_pid
+from agent.node.state.store import NAME, PID_NAME, lock_holder_pid
 from agent.policy.host_units.unit_graph import AGENT_UNIT
 from agent.process.own_pod import hint_for_deployment, own_pod_name
 from agent.serve.control import ControlDeniedError
@@ -33,6 +34,7 @@ from agent.setup.servers import configured_sockets
 
 TIMEOUT_SECONDS = 20.0  # as long as the liveness probe tolerates a blocked loop
 NOT_RUNNING = CheckResult("agent", Severity.OK, "no agent is running")
+_NOT_LISTENING = "it is still starting, hangs, or has another control.socket"
 _RESTART = hint_for_deployment(
     on_host="read the agent's log (`journalctl -u pinfold`), then restart it (`systemctl restart pinfold`)",
     in_pod="run `kubectl logs` for this pod, then delete the pod to restart the agent",
@@ -113,7 +115,7 @@ def _explain_absence(loaded: LoadedConfig) -> CheckResult:
     with suppress(OSError):  # the check of the directories reports that
         if is_locked(directory):
             text = f"{_name_agent(config)} has locked {directory}, but does not listen on {socket}"
-            return _fail(f"{text}: it is still starting, hangs, or has another control.socket")
+            return _fail(f"{text}: {_NOT_LISTENING}")
     failure = read_failure(directory)
     finding = NOT_RUNNING if failure is None else _describe_failure(failure, config)
     if finding.level is Severity.FAILURE:
@@ -121,9 +123,33 @@ def _explain_absence(loaded: LoadedConfig) -> CheckResult:
     with suppress(AgentError):  # there is no systemd, or this user cannot ask it
         if fault := _describe_unit_fault(SystemdBus(Path(config.node.root)), loaded.path):
             return _fail(fault)
-    if socket.is_socket():
-        return _fail(f"the agent has crashed or was killed: it has left {socket} behind")
+    if pids := find_agent_processes(loaded):
+        return _fail(f"the agent (process {pids[0]}) does not listen on {socket}: {_NOT_LISTENING}")
+    if left := _find_abandoned_socket(config):
+        return _fail(f"the agent has crashed or was killed: it has left {left} behind")
     return finding
+
+
+def find_agent_processes(loaded: LoadedConfig) -> list[int]:
+    """Return the PIDs of the agents with this configuration, also of one that has not locked its state directory yet."""
+    if loaded.find_key_origin("control.socket") == "flag":
+        return []  # the file alone describes another agent
+    return find_agents_with_config(Path(loaded.config.node.root, "proc"), loaded.path)
+
+
+def _find_abandoned_socket(config: Config) -> Path | None:
+    """Return a socket that the last agent would have removed if it had stopped in order."""
+    control = Path(config.control.socket)
+    if control.is_socket():
+        return control
+    pid_file = Path(config.state.directory, PID_NAME)
+    for access in configured_sockets(config):
+        with suppress(SocketInUseError, SocketPathError, OSError):  # see `config_errors`
+            # A socket from before the agent's start is another program's.
+            if access.path.is_socket() and access.path.stat().st_mtime_ns > pid_file.stat().st_mtime_ns:
+                check_sockets_not_in_use([access.path])
+                return access.path
+    return None
 
 
 def _describe_unit_fault(bus: SystemdBus, config_file: Path) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -110,6 +111,19 @@ def find_agent_pids(proc: Path) -> list[int]:
     ]
 
 
+def find_agents_with_config(proc: Path, config_file: Path) -> list[int]:
+    """Return the PIDs of the agents that were started with this file, and without options that override its settings."""
+    pids = []
+    for process in filter(_is_agent, list_processes(proc)):
+        words = _read_words(process)
+        if "--set" in words or "--directory" in words:
+            continue
+        with suppress(OSError):  # the file is missing, or the process has ended or belongs to another user
+            if _locate_config(process, words).samefile(config_file):
+                pids.append(int(process.name))
+    return pids
+
+
 def list_processes(proc: Path) -> list[Path]:
     """Return the directory of each process, by ascending PID."""
     return sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name))
@@ -135,16 +149,22 @@ def _is_agent(process: Path) -> bool:
 
 def _writes_node_cgroups(agent_process: Path) -> bool:
     """Return whether an agent writes this node's cgroups. If its configuration cannot be read, assume that it does."""
-    words = [
-        part for word in read_arguments(agent_process) for part in (word.split("=", 1) if word[:2] == "--" else [word])
-    ]
-    options = dict(pairwise(words))
-    if "--directory" in options:  # a trial run manages only its own cgroup
+    words = _read_words(agent_process)
+    if "--directory" in words:  # a trial run manages only its own cgroup
         return False
-    config = options.get("--config", _DEFAULT_CONFIG)
-    main = agent_process / ("root" if config.startswith("/") else "cwd") / config.lstrip("/")
+    main = _locate_config(agent_process, words)
     flags = [word.partition("=")[2] for word in words if word.startswith(f"{_BACKEND}=")]
     return (flags[-1] if flags else read_keys(main, [_BACKEND]).get(_BACKEND)) != "none"
+
+
+def _read_words(process: Path) -> list[str]:
+    """Return the command line of a process, with `--option=value` as two words."""
+    return [part for word in read_arguments(process) for part in (word.split("=", 1) if word[:2] == "--" else [word])]
+
+
+def _locate_config(agent_process: Path, words: Sequence[str]) -> Path:
+    config = dict(pairwise(words)).get("--config", _DEFAULT_CONFIG)
+    return agent_process / ("root" if config.startswith("/") else "cwd") / config.lstrip("/")
 
 
 def _is_agent_command_line(argv: Sequence[str]) -> bool:

@@ -4,6 +4,8 @@ import json
 import os
 import signal
 import socket
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
@@ -13,7 +15,7 @@ from agent.commands import doctor_agent
 from agent.commands.config import check
 from agent.commands.doctor import command
 from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
-from agent.config.load import LoadedConfig
+from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.stored.state import SCHEMA, encode
@@ -71,6 +73,41 @@ def test_new_running_and_stopped_agents_pass_and_a_killed_one_fails(agent):
     (failure,) = diagnose(agent)
     assert "has crashed or was killed" in failure
     assert invoke(agent, check).return_value == 0
+
+
+def test_killed_agent_fails_although_its_control_socket_was_deleted(agent, tmp_path):
+    with launched(agent):
+        agent.kill()
+    (tmp_path / "control.sock").unlink()
+    assert diagnose(agent) == [f"the agent has crashed or was killed: it has left {agent.socket} behind"]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_same_agent"),
+    [
+        (["--config=config.yaml"], True),
+        (["--config", "other.yaml"], False),
+        (["--config=config.yaml", "--set=control.socket=/other.sock"], False),
+    ],
+)
+def test_agent_that_hangs_before_it_has_its_lock_fails(agent, tmp_path, options, is_same_agent):
+    agent.config["node"]["root"] = str(tmp_path)
+    path = agent.write_config()
+    (tmp_path / "other.yaml").touch()
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/self").symlink_to("/proc/self")
+    (tmp_path / "pinfold").write_text("import sys; print(flush=True); sys.stdin.read()")
+    arguments = [sys.executable, "pinfold", "run", *options]
+    with subprocess.Popen(arguments, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        (tmp_path / f"proc/{process.pid}").symlink_to(f"/proc/{process.pid}")
+        (finding,) = probe_agent(load(path)).findings
+        assert probe_agent(load(path, {"control.socket": str(tmp_path / "other.sock")})).findings == (NOT_RUNNING,)
+    if is_same_agent:
+        assert finding.level == "failure"
+        assert finding.text.startswith(f"the agent (process {process.pid}) does not listen")
+    else:
+        assert finding == NOT_RUNNING
 
 
 def test_stopped_process_hangs(agent, monkeypatch):

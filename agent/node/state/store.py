@@ -114,6 +114,7 @@ def translate_write_errors(path: Path, action: str) -> Iterator[None]:
 
 
 NAME = file_names.STATE
+PID_NAME = f"{NAME}.pid"
 
 _NO_HARD_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
 
@@ -350,7 +351,7 @@ class StateStore:
 
     def _acquire_lock(self) -> int:
         fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        pid_file = self._directory / f"{NAME}.pid"
+        pid_file = self._directory / PID_NAME
         if not lock_exclusively(fd):
             os.close(fd)
             raise StateLockedError(self._directory, _read_pid(pid_file))
@@ -446,7 +447,7 @@ class StateStore:
 
 def lock_holder_pid(directory: Path) -> int | None:
     """Return the PID of the agent that last locked this state directory; None if unknown."""
-    return _read_pid(directory / f"{NAME}.pid")
+    return _read_pid(directory / PID_NAME)
 
 
 def _read_pid(path: Path) -> int | None:

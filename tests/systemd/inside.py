@@ -89,6 +89,13 @@ def status() -> Seen:
     return answer
 
 
+def diagnose() -> Seen:
+    """Return the exit status of `pinfold doctor`, its failures, and its whole output."""
+    done = run("pinfold", "doctor", "-o", "json")
+    failures = [finding["text"] for finding in json.loads(done.stdout)["findings"] if finding["level"] == "failure"]
+    return {"code": done.returncode, "failures": failures, "said": done.stdout}
+
+
 def pods() -> dict[str, str]:
     """Return the CPUs of each pod's first container, by pod name."""
     return {pod["name"]: pod["containers"][0]["cpus"] for pod in status().get("pods", ())}
@@ -258,10 +265,12 @@ class Steps:
         time.sleep(1)
         held = unit("ActiveState", "SubState", "StatusText")
         listens = is_listening(SOCKET)
+        diagnosis = diagnose()
         os.kill(pid, signal.SIGCONT)
         until("active", lambda: unit("ActiveState")["ActiveState"] == "active", pause=0)
         return {
             "held": held,
+            "doctor": diagnosis,
             "listens while held": listens,
             "listens when active": is_listening(SOCKET),
             "unit": unit("StatusText", "NRestarts", "NotifyAccess"),
@@ -393,6 +402,7 @@ class Steps:
             "same file": STATE.read_bytes() == held,
             "allowed": self._allowed(),
             "sockets": [path.name for path in SOCKET.parent.iterdir()],
+            "doctor": diagnose(),
         }
         run("systemctl", "start", UNIT)
         return {**seen, "same directory": SOCKET.parent.stat().st_ino == inode, "again": self._after_restart()}
@@ -450,8 +460,30 @@ class Steps:
             time.sleep(3)  # longer than RestartSec
         seen = {"code": done.returncode, "unit": unit("ActiveState", "SubState", "NRestarts", "ExecMainStatus")}
         CONFIG.unlink()
+        seen["doctor"] = diagnose()
         seen["fixed"] = run("systemctl", "start", UNIT).returncode
         return {**seen, "journal": entries, "again": self._after_restart()}
+
+    def restart_loop(self) -> Seen:
+        """Start a unit whose program is missing. The pause between the attempts outlasts the diagnosis."""
+        run("systemctl", "stop", UNIT)
+        override("[Service]\nExecStart=\nExecStart=/missing/pinfold run\nRestartSec=1h\n")
+        run("systemctl", "start", "--no-block", UNIT)
+        until("a failed start", lambda: unit("SubState")["SubState"] == "auto-restart")
+        diagnosis = diagnose()
+        run("systemctl", "stop", UNIT)
+        override("")
+        run("systemctl", "start", UNIT)
+        return {"doctor": diagnosis}
+
+    def new_node(self) -> Seen:
+        """Diagnose a node with an inactive unit and without a state directory."""
+        run("systemctl", "stop", UNIT)
+        hidden = STATE.parent.rename("/var/lib/hidden")
+        diagnosis = diagnose()
+        hidden.rename(STATE.parent)
+        run("systemctl", "start", UNIT)
+        return {"doctor": diagnosis}
 
     def refusal(self) -> Seen:
         """Add a pod that does not fit, and record the warning in the journal."""
@@ -487,7 +519,7 @@ ORDER = (
         "watchdog",
         "wrong_at_start",
     ),
-    *("refusal", "purge"),
+    *("restart_loop", "new_node", "refusal", "purge"),
 )
 
 

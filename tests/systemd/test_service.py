@@ -306,6 +306,27 @@ def test_invalid_config_fails_startup_without_a_restart_loop(everything: Seen) -
     assert_as_before(seen["again"])
 
 
+@pytest.mark.parametrize(
+    ("name", "failures"),
+    [
+        ("new_node", []),
+        ("stop", []),
+        ("wrong_at_start", ["pinfold.service has failed (result exit-code, status 2)"]),
+        ("restart_loop", ["pinfold.service has failed and is being restarted (result exit-code, status 203)"]),
+    ],
+)
+def test_doctor_tells_a_failed_unit_from_a_stopped_one(everything: Seen, name: str, failures: list[str]) -> None:
+    seen = step(everything, name)["doctor"]
+    assert (seen["code"], seen["failures"]) == (1 if failures else 0, failures)
+
+
+def test_doctor_fails_for_an_agent_that_hangs_while_it_starts(everything: Seen) -> None:
+    seen = step(everything, "readiness")["doctor"]
+    (failure,) = seen["failures"]
+    assert "is still starting" in failure
+    assert "is a second pinfold agent" not in seen["said"]
+
+
 def test_journal_entries_have_log_priorities(everything: Seen) -> None:
     seen = step(everything, "refusal")
     (refusal,) = [entry for entry in seen["journal"] if entry["MESSAGE"].startswith("refused ")]

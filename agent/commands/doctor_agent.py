@@ -138,7 +138,7 @@ def find_agent_processes(loaded: LoadedConfig) -> list[int]:
 
 
 def _find_abandoned_socket(config: Config) -> Path | None:
-    """Return a socket that the last agent would have removed if it had stopped in order."""
+    """Return a socket that the last agent would have removed if it had stopped cleanly."""
     control = Path(config.control.socket)
     if control.is_socket():
         return control

@@ -31,7 +31,7 @@ from agent.policy.occupancy import bound_pods
 from agent.policy.reconcile.adoption import Running, recover
 from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.decide import decide, settle, start_container
-from agent.policy.reconcile.devices import are_devices_known, find_unpinned_cpus
+from agent.policy.reconcile.devices import AlignmentCache, are_devices_known, find_unpinned_cpus
 from agent.policy.reconcile.observation import Decision, Observation, Plan, Refused
 from agent.policy.reconcile.steps import Handlers
 from agent.policy.reconcile.suspension import contain_hint_errors
@@ -182,6 +182,7 @@ class StateManager:
         self._repaired: tuple[RepairStep, ...] = ()
         self._is_repaired = False  # whether the loaded state has been adapted to the current rules
         self._amounts = PodAmounts()
+        self._alignments = AlignmentCache()
         self._decided: Snapshot | None = None  # the result of the last decision
         self._hugepages: FreeHugepages | None = None  # as the last decision saw them
         self._write: _PendingWrite | None = None
@@ -308,6 +309,7 @@ class StateManager:
             retry=retry or bool(adopted or self.failures),  # a suspended handler's pods may have missed a release
             handlers=handlers,
             amounts=self._amounts,
+            alignments=self._alignments,
             tolerance_bytes=self.rules.tolerance_bytes,
         )
         return replace(plan, decisions=(*adopted, *plan.decisions))

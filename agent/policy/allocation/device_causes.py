@@ -90,7 +90,7 @@ def explain_competition(managers: Managers, grants: Grants, pod: Pod, devices: P
 
 
 def _can_compete(manager: CPUManager, sizes: Collection[int]) -> bool:
-    """Return whether these cpusets can share a core or fill a NUMA node. A trial is too slow for every reconciliation."""
+    """Return whether these cpusets can share a core or fill a NUMA node. A trial would delay the pod's start."""
     if len(sizes) < 2:
         return False
     if any(size % manager.allocation_granularity for size in sizes):

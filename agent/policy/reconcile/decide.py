@@ -20,7 +20,7 @@ from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile import resize_events, steps
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
-from agent.policy.reconcile.devices import misaligned
+from agent.policy.reconcile.devices import AlignmentCache, misaligned
 from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import (
     WAITING,
@@ -50,6 +50,7 @@ def decide(
     amounts: PodAmounts | None = None,
     tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES,
     handlers: Handlers = (),
+    alignments: AlignmentCache | None = None,
 ) -> Plan:
     """Compute the node's next state. If nothing needs to change, the plan has the same state and no decisions.
 
@@ -58,6 +59,7 @@ def decide(
     amounts: a cache of the pods' requests. Pass the same cache to every call, so that only new pods are computed.
     tolerance_bytes: by how much a NUMA node's allocations may exceed its memory (`state.memoryTolerance`).
     handlers: those of the optional features. If one fails, its pods wait, and the plan has the error.
+    alignments: a cache for `Plan.misaligned`, to pass like `amounts`.
     """
     requests = amounts or PodAmounts()
 
@@ -77,7 +79,7 @@ def decide(
     for handler in used:
         if isinstance(handler, SuspendedHandler):
             plan = replace(plan, failures={**plan.failures, handler.name: handler.error})
-    return plan
+    return replace(plan, misaligned=misaligned(managers, plan.state, seen.devices, alignments))
 
 
 def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
@@ -108,7 +110,7 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
 
     steps.update_marks(run)
     after = before if run.state == before else replace(run.state, generation=before.generation + 1)
-    return Plan(after, run.refused, tuple(run.decisions), misaligned(run.managers, after, run.seen.devices))
+    return Plan(after, run.refused, tuple(run.decisions))
 
 
 def serve_running_pods(run: Reconciliation, *, retry: bool) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import reduce
 from operator import and_
+from typing import NamedTuple
 
 from agent.model.accelerators import is_accelerator, select_accelerators
 from agent.model.cpuset import CPUSet, NodeMask, format_list
@@ -244,7 +245,49 @@ def requested_device_resources(container: Container) -> Iterator[str]:
             yield resource
 
 
-def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mapping[str, PodProblem]:
+class _Diagnosis(NamedTuple):
+    text: str
+    has_memory_cause: bool  # so it can change with the memory of any pod
+
+
+class AlignmentCache:
+    """The diagnoses of the pods' allocations. Finding a cause is too slow to repeat in every reconciliation."""
+
+    def __init__(self) -> None:
+        self._node: object = None
+        self._memory: object = None
+        self._entries: dict[str, tuple[object, _Diagnosis]] = {}  # by UID, with the pod's own inputs
+
+    def discard_outdated(self, managers: Managers, state: State) -> None:
+        """Forget the pods that have left, and the diagnoses that a change of the node or of other pods can affect."""
+        tables = state.grants.memory.machine.values()
+        node = managers, [table.allocatable for numa in tables for table in numa.memory.values()]
+        owners = [state.pods[uid].pod.namespaced_name for uid in state.grants.memory.entries if uid in state.pods]
+        memory = state.grants.memory, owners
+        if node != self._node:
+            self._entries.clear()
+        has_memory_changed = memory != self._memory
+        for uid, (_, diagnosis) in list(self._entries.items()):
+            if uid not in state.pods or (diagnosis.has_memory_cause and has_memory_changed):
+                del self._entries[uid]
+        self._node, self._memory = node, memory
+
+    def explain(self, managers: Managers, state: State, pod: Pod, devices: PodDevices) -> str:
+        """Return the result of `explain_misalignment`, for the arguments of the last `discard_outdated`."""
+        grants = state.grants
+        allocations = [by_pod.get(pod.uid) for by_pod in grants.allocation_maps]
+        stranded = list(describe_stranded_gpus(managers, grants, pod, devices.containers))
+        inputs = pod, devices, allocations, stranded
+        known, diagnosis = self._entries.get(pod.uid, (None, None))
+        if diagnosis is None or inputs != known:
+            diagnosis = _diagnose(managers, grants, pod, devices, state.pods)
+        self._entries[pod.uid] = inputs, diagnosis
+        return diagnosis.text
+
+
+def misaligned(
+    managers: Managers, state: State, devices: NodeDevices, cache: AlignmentCache | None = None
+) -> Mapping[str, PodProblem]:
     """Describe each pod whose devices are not known to be NUMA-aligned with its exclusive CPUs, by pod UID.
 
     If a container has no exclusive CPUs, its devices are compared with its pinned memory and the shared pool instead.
@@ -253,14 +296,18 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
         return {}
     found: dict[str, PodProblem] = {}
     may_have_devices = bool(devices.error or devices.allocatable)
-    for uid in dict.fromkeys((*devices.pods, *devices.claims, *(state.grants.holders if may_have_devices else ()))):
+    uids = dict.fromkeys((*devices.pods, *devices.claims, *(state.grants.holders if may_have_devices else ())))
+    cache = cache or AlignmentCache()
+    if uids:
+        cache.discard_outdated(managers, state)
+    for uid in uids:
         record = state.pods.get(uid)
         if record is None or record.unplaced is not None:
             continue
         claims = devices.claims.get(uid, NO_CLAIMS)
         own = with_claimed_devices(record.pod, devices) if claims.devices else devices.of(uid) or PodDevices()
         try:
-            text = explain_misalignment(managers, state.grants, record.pod, own, state.pods)
+            text = cache.explain(managers, state, record.pod, own) if own.containers else ""
         except Exception as error:  # noqa: BLE001 - the decisions are made, and only a diagnosis is lost
             found[uid] = PodProblem(DEVICES_UNKNOWN, str(describe_failure("its devices are not checked", error)))
             continue
@@ -289,9 +336,14 @@ def explain_misalignment(
 
     pods: the node's pods by UID, as far as they are known.
     """
-    if not managers.aligned:
-        return ""
+    return _diagnose(managers, grants, pod, devices, pods).text if managers.aligned else ""
+
+
+def _diagnose(
+    managers: Managers, grants: Grants, pod: Pod, devices: PodDevices, pods: Mapping[str, PodRecord]
+) -> _Diagnosis:
     remote, others = [], []
+    has_memory_cause = False
     for name, held in sorted(devices.containers.items()):
         cpus = _exclusive_cpus(grants, pod.uid, name)
         memory = _pinned_memory(grants, pod.uid, name)
@@ -299,6 +351,7 @@ def explain_misalignment(
         if text := describe_remote_memory(managers, grants, pod.uid, cpus, memory, held, pods):
             others.append(f"container {name} {text}")
             compared = Grants(grants.cpu)  # so that the memory is described only once
+            has_memory_cause = True
         own = PodDevices({name: held}, devices.allocatable)
         if text := describe_misalignment(managers, compared, pod.uid, own):
             cause = explain_remote_devices(managers, pod, cpus, held)
@@ -306,9 +359,11 @@ def explain_misalignment(
                 cause = cause or explain_competition(managers, grants, pod, devices, name)
             else:  # only its memory is remote
                 cause = explain_wide_memory(grants, pod.uid, nodes_of(memory), pods) or cause
+                has_memory_cause = True
             remote.append(f"{text} ({cause})" if cause else text)
     others += describe_stranded_gpus(managers, grants, pod, devices.containers)
-    return "; ".join(filter(None, (add_misalignment_advice(managers, pod, "; ".join(remote)), *others)))
+    advised = add_misalignment_advice(managers, pod, "; ".join(remote))
+    return _Diagnosis("; ".join(filter(None, (advised, *others))), has_memory_cause)
 
 
 def describe_misalignment(managers: Managers, grants: Grants, uid: str, devices: PodDevices) -> str:

@@ -14,6 +14,7 @@ from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.devices import AlignmentCache
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answers
@@ -35,6 +36,7 @@ class Node:
 
     managers: Managers = field(default_factory=lambda: node(regular(16, numa=2), topology_policy="single-numa-node"))
     plan: Plan = field(default_factory=lambda: Plan(State(EPOCH)))
+    alignments: AlignmentCache = field(default_factory=AlignmentCache)
 
     def __post_init__(self) -> None:
         self.plan = Plan(replace(State(EPOCH), grants=fresh(self.managers)))
@@ -43,7 +45,7 @@ class Node:
         self, devices: NodeDevices, *pods: Pod, now: float = 100.0, source: str = "kubelet"
     ) -> list[DecisionKind]:
         seen = Observation([DesiredPod(pod, source) for pod in pods], now_seconds=now, devices=devices)
-        self.plan = decide(self.managers, CAPACITY, self.plan.state, seen, {})
+        self.plan = decide(self.managers, CAPACITY, self.plan.state, seen, {}, alignments=self.alignments)
         return [each.event for each in self.plan.decisions]
 
     @property

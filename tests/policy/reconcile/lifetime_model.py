@@ -42,6 +42,7 @@ from agent.policy.managers import policy_in_force, start
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.podresources import podresources_view
 from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.reconcile.devices import misaligned
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.resize.state import Actuation
@@ -559,6 +560,7 @@ class Life(Model):
     def check_gpus_have_cpus(self) -> None:
         if not self.policy.topology:
             return  # the policy `none` ignores devices
+        assert self.agent.misaligned == misaligned(self.managers, self.state, self.agent.devices), "a mark is outdated"
         grants = self.state.grants
         for uid, name in self.list_gpu_containers():
             if uid not in self.agent.misaligned and not self.state.pods[uid].degraded:

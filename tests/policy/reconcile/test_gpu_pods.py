@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
 import pytest
 
+from agent.daemon.decide.state import NodeRules, StateManager
 from agent.display.explanation import explain_each
 from agent.model.accelerators import is_accelerator
 from agent.model.cpuset import CPUSet
@@ -19,14 +21,17 @@ from agent.policy.allocation import device_causes
 from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import policy_in_force, start
+from agent.policy.reconcile import devices as device_marks
 from agent.policy.reconcile import steps
 from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.devices import find_unpinned_cpus
+from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
 from agent.policy.topologymanager.devices import device_hints
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.kubelet_node import GPU, Node, assert_replays
+from tests.policy.reconcile.kubelet_node import CAPACITY, GPU, Node, assert_replays
+from tests.policy.reconcile.lifetime_model import NoDisk
 from tests.policy.resizing import EXCLUSIVE, capacity
 from tests.support.claims import DRIVER
 from tests.support.nodes import GIB, named, node
@@ -269,6 +274,7 @@ def test_a_claim_pod_in_the_memory_group_of_another_is_told_when_to_be_recreated
     server.put("a", 4, [1])
     assert "the memory of default/large makes these nodes one group" in server.mark("a")
     server.delete("large")
+    assert "default/large" not in server.mark("a")
     server.delete("a")
     assert (server.put("a", 4, [1]), server.mark("a")) == ({1: 4}, "")
 
@@ -290,6 +296,29 @@ def test_the_mark_of_a_small_pod_needs_no_trial_allocation(total):
         server.put_pair(4, 4, total)
     assert "is allocated CPUs on NUMA node 0" in server.mark("a")
     assert trial.call_count == 0
+
+
+@pytest.mark.parametrize("claims", [False, True])
+def test_the_agent_checks_only_the_devices_of_a_pod_that_has_changed(claims):
+    server = Server(claims=claims, memory_policy="Static")
+    server.put("full", 96, [1])
+    for name in "abc":
+        server.put(name, 2, [1])
+    managers = server.node.managers
+    rules = NodeRules(managers, CAPACITY, policy_in_force(managers, managers.config), "")
+    agent = StateManager(NoDisk(), rules, server.state, stored=True)
+
+    def count_checks(*changed):
+        pods = server.pods | {pod.name: pod for pod in changed}
+        wanted = [DesiredPod(pod, "kubelet") for pod in pods.values()]
+        with patch.object(device_marks, "describe_remote_memory", wraps=device_causes.describe_remote_memory) as check:
+            agent.reconcile(Observation(wanted, devices=deepcopy(server.devices)))
+        assert set(agent.misaligned) == set("abc")
+        return check.call_count
+
+    assert count_checks() == 4
+    assert count_checks(named("shared", app())) == count_checks(named("pinned", guaranteed(2))) == count_checks() == 0
+    assert count_checks(named("a", guaranteed(4))) == 1
 
 
 def test_pods_that_wait_for_new_allocations_share_one_search_for_unpinned_pods():

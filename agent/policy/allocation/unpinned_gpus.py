@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from math import ceil
 
@@ -17,6 +17,7 @@ from agent.policy.allocation.locality import find_division
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.division import Division
 from agent.policy.cpumanager.static import CPUManager, affine_cpus, cpus_of_numa_nodes
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.topologymanager.devices import describe_devices
@@ -25,8 +26,25 @@ from agent.policy.topologymanager.hints import Hint
 
 def count_unpinned_cpus(grants: Grants, pod: Pod, devices: Mapping[str, DeviceNodes]) -> dict[int, int]:
     """Divide the CPU requests of a pod's unpinned containers like their GPUs. Each NUMA node's part is at least one CPU."""
+    return _divide_requests(pod, _list_unpinned_containers(grants, pod), devices)
+
+
+def with_own_containers(
+    managers: Managers, pod: Pod, devices: Mapping[str, DeviceNodes], by_pod: UnpinnedCPUs
+) -> UnpinnedCPUs:
+    """Count the containers of a pod that will still be unpinned after its admission, resize or repair."""
+    requests = exclusive_requests_in_scope(managers, pod)
+    unpinned = []
+    for container in pod.containers:
+        is_pinned = requests.pod_cpus or container.name in requests.cpus
+        if container.kind is not ContainerKind.INIT and not is_pinned:
+            unpinned.append(container)
+    return {**by_pod, pod.uid: _divide_requests(pod, unpinned, devices)}
+
+
+def _divide_requests(pod: Pod, containers: Iterable[Container], devices: Mapping[str, DeviceNodes]) -> dict[int, int]:
     counts = Counter[int]()
-    for container in _list_unpinned_containers(grants, pod):
+    for container in containers:
         gpus = select_devices(select_accelerators(devices.get(container.name, {})), -1)
         request = container.resources.requests.get(CPU)
         if request is None and pod.resources is not None:

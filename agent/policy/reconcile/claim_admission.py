@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
-from agent.model.derived import without_key
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.policy.allocation.locality import find_gpu_nodes
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.unpinned_gpus import with_own_containers
 from agent.policy.managers import Managers
 from agent.policy.reconcile.claimed_devices import group_by_container
 from agent.policy.reconcile.devices import (
@@ -46,7 +46,8 @@ def list_device_choices(
     from_plugins = devices_for_admission(pod, devices) if managers.aligned else None
     with_claims = find_claim_hints(managers, pod, devices)
     choices = [from_plugins] if with_claims is None else [with_claims, from_plugins]
-    return [with_unpinned_cpus(choice, without_key(unpinned or {}, pod.uid)) for choice in choices]
+    unpinned = with_own_containers(managers, pod, with_claimed_devices(pod, devices).containers, unpinned or {})
+    return [with_unpinned_cpus(choice, unpinned) for choice in choices]
 
 
 def admit_beside_claims(

@@ -21,6 +21,7 @@ from agent.model.state import Grants, Obligation, PodPhase, PodRecord, ResizeSta
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.referral import with_referral
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.unpinned_gpus import with_own_containers
 from agent.policy.differences import Difference, Reason, find_obligations
 from agent.policy.grants import (
     free_again,
@@ -67,6 +68,7 @@ from agent.policy.reconcile.devices import (
     find_unpinned_cpus,
     is_awaiting,
     requests_extended_resources,
+    with_claimed_devices,
     with_unpinned_cpus,
 )
 from agent.policy.reconcile.handlers import AdmissionHandler, ask, in_order_of
@@ -203,7 +205,9 @@ class Reconciliation:
         if devices is None or not asks_for_a_place(self.managers, pod):
             return None
         devices = with_claimed_nodes(self.managers, pod, self.seen.devices, devices)
-        return with_unpinned_cpus(devices, find_unpinned_cpus(self.state, self.seen.devices))
+        own = with_claimed_devices(pod, self.seen.devices).containers
+        others = find_unpinned_cpus(self.state, self.seen.devices)
+        return with_unpinned_cpus(devices, with_own_containers(self.managers, pod, own, others))
 
     def describe_admission(self, event: DecisionKind, pod: Pod, result: AdmissionResult) -> Decision:
         """Return a decision with the inputs that a replay of the admission needs."""

@@ -426,6 +426,19 @@ def test_cpus_that_do_not_fit_beside_a_gpu_leave_room_beside_that_of_an_unpinned
     assert (server.put("large", 64, [5]), server.mark("server")) == ({5: 32, 6: 32}, "")
 
 
+@pytest.mark.parametrize("claims", [False, True])
+@pytest.mark.parametrize(
+    ("policy", "sizes"), [("best-effort", [94]), ("single-numa-node", [94]), ("best-effort", [190, 150])]
+)
+def test_a_pinned_container_leaves_room_beside_the_gpu_of_an_unpinned_one_in_its_pod(policy, sizes, claims):
+    server = Server(policy=policy, claims=claims)
+    numa = len(sizes) - 1  # the NUMA node that the pinned container would fill
+    for cpus in sizes:
+        server.put("a", "9500m", [numa], others=[guaranteed(cpus, name="other")])
+    assert len(server.state.grants.cpu.held) == sizes[-1]
+    assert len(server.state.grants.cpu.default & CPUSet(TWO_NODES.numa_masks[numa])) >= 10
+
+
 def test_a_pod_on_two_numa_nodes_leaves_room_beside_the_gpu_of_an_unpinned_pod():
     server = Server()
     server.put("server", "9500m", [1])

@@ -26,7 +26,7 @@ from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.state import EMPTY_STATE, State
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus
+from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus, with_own_containers
 from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.reconcile.claim_admission import admit_without_claims
@@ -177,7 +177,8 @@ def _try(
     admit: Callable[[PodDevices | None], AdmissionResult],
 ) -> Prediction:
     local = with_local_devices(choice, inventory.allocatable)
-    verdict = admit_without_claims(pod, with_unpinned_cpus(local, inventory.unpinned), admit)
+    unpinned = with_own_containers(managers, pod, choice, inventory.unpinned)
+    verdict = admit_without_claims(pod, with_unpinned_cpus(local, unpinned), admit)
     devices = verdict.devices
     if not verdict.admitted:
         return Prediction(verdict, devices, inventory)

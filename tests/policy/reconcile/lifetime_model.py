@@ -571,21 +571,27 @@ class Life(Model):
                     assert with_memory <= set(node_ids(block.nodes)), f"a CPU of {uid} has no local memory"
 
     def check_new_cpus_follow_gpus(self, before) -> None:
-        if POLICIES[self.policy.topology] != "best-effort" or not self.has_one_kind_of_room:
+        if POLICIES[self.policy.topology] != "best-effort":
             return
-        topology, cpu = self.managers.machine.topology, self.state.grants.cpu
-        roomy = self.numa_nodes(self.whole_cores_in((cpu.default & before.cpu.default) - self.config.reserved_cpus))
+        topology, cpu, isolated = self.managers.machine.topology, self.state.grants.cpu, self.config.isolated_cpus
+        free = ((cpu.default & before.cpu.default) | isolated) - cpu.held - before.cpu.held - self.config.reserved_cpus
+        cores = list(map(CPUSet, topology.core_masks.values()))
         for uid, name in self.list_gpu_containers():
             cpus = cpu.entries[uid][name] & topology.all
             users = [user for user in self.containers(uid) if cpu.entries[uid].get(user) == cpu.entries[uid][name]]
             gpus = sum((self.count_gpus(uid, user) for user in users if user in self.devices[uid]), Counter())
             counts = Counter(topology.by_id[own].numa for own in cpus)
             new = cpus - union(before.cpu.entries.get(uid, {}).get(user, CPUSet()) for user in users)
-            if self.is_pod_level(uid) and self.policy.whole_cores:
-                new = self.whole_cores_in(new)  # a core that two slices share can be beside the GPUs of only one
-            for node in self.numa_nodes(new):
-                for other in roomy & gpus.keys():
-                    without_last_core = counts[node] - topology.cpus_per_core
+            of_its_kind = free & isolated if cpus & isolated else free - isolated  # a container never has both
+            for core in (core for core in cores if core & new):
+                room = [other for other in cores if other <= of_its_kind]
+                if self.policy.whole_cores or self.preferences[uid]:
+                    if not core <= new and (core & before.cpu.held_by(uid) or self.devices[uid].keys() - users):
+                        continue  # the pod had its other thread already, or needs it beside another container's GPUs
+                    room = [other for other in room if len(other) == len(core)]  # the total must not change
+                (node,) = self.numa_nodes(core)
+                for other in self.numa_nodes(union(room)) & gpus.keys():
+                    without_last_core = counts[node] - max(map(len, cores))
                     assert gpus[node], f"{uid} got remote CPUs"
                     assert without_last_core * gpus[other] <= counts[other] * gpus[node], f"{uid} is divided unevenly"
 

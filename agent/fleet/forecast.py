@@ -145,7 +145,9 @@ class Forecast:
         """Whether the agent may be placing a pod beside claimed devices, which the extender does not know."""
         placing = list(self._new)
         if self._ended or self._ending:
-            placing += [uid for uid, held in self._held.items() if held.is_unplaced and uid in self._pods]
+            for uid, held in self._held.items():
+                if uid in self._pods and (held.is_unplaced or held.resize == WAITING):
+                    placing.append(uid)
         return any(self._follows_claims(self._pods[uid].shape) for uid in placing)
 
     def _follows_claims(self, shape: Shape) -> bool:
@@ -221,7 +223,7 @@ class Forecast:
                 waiting[uid] = PodRecord(self._pod(uid), unplaced=PodProblem("", ""))
                 continue
             nodes = node_mask(node for node, mask in masks.items() if mask & self._held[uid].cpus.mask)
-            for container, resource, amount in list_device_requests(self._pods[uid].shape.pod, inventory):
+            for container, resource, amount, _ in list_device_requests(self._pods[uid].shape.pod, inventory):
                 if used[resource][nodes] >= amount:
                     used[resource][nodes] -= amount
                     devices.setdefault(uid, {}).setdefault(container, {})[resource] = CountedDevices({nodes: amount})

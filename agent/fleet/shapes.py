@@ -40,7 +40,7 @@ class DeviceNeeds(NamedTuple):
 
     counts: tuple[tuple[str, int], ...]  # by resource
     beside: Amount  # what is aligned with them
-    is_alone: bool  # no other container has devices
+    is_alone: bool  # no other container has devices, not even an init container
     has_tokens: bool  # the pod requests CPU tokens
 
 
@@ -122,7 +122,8 @@ def _find_device_needs(pod: Pod, aligned: Sequence[Amount]) -> DeviceNeeds | Non
     for container, beside in zip(pod.containers, aligned, strict=True):
         if names := [name for name in requested_device_resources(container) if name != CPU_TOKENS]:
             found.append((tuple((name, container.resources.limits[name].value()) for name in names), beside))
-    return DeviceNeeds(*found[0], len(found) == 1, bool(requested_tokens(pod))) if found else None
+    equipped = [container for container in pod.containers if any("/" in name for name in container.resources.limits)]
+    return DeviceNeeds(*found[0], len(equipped) == 1, bool(requested_tokens(pod))) if found else None
 
 
 def needs_key(managers: Managers) -> str:

@@ -75,6 +75,18 @@ def test_the_extender_does_not_count_on_room_that_an_unreported_claim_has_taken(
     assert node.reason(job("new", 4)) == ""
 
 
+def test_the_extender_does_not_guess_where_a_waiting_resize_grows_beside_claimed_devices():
+    node = ClaimingNode()
+    node.claim(claiming := job("claiming", 2), 1)
+    node.run(claiming, job("neighbor", 2))
+    node.resize(job("claiming", 4))
+    node.reconcile()
+    node.report()
+    assert node.reason(job("new", 1)) == ""
+    node.end("neighbor")
+    assert node.reason(job("new", 1)) == AWAITS_CLAIMS
+
+
 def test_the_extender_knows_that_pods_leave_room_beside_claimable_devices():
     node = ClaimingNode()
     node.bind(job("unreported", 3))

@@ -18,9 +18,9 @@ from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.node_fit import NodeCapacity
 from tests.fleet.agents import Worker
-from tests.fleet.fitting import GPU, fit, manifest, spec, workload
+from tests.fleet.fitting import ALLOCATABLE, GPU, fit, fit_on_node, manifest, spec, workload
 from tests.policy.cpu_machines import regular
-from tests.support.nodes import named, node
+from tests.support.nodes import PODS_ON, named, node
 from tests.support.pods import app, guaranteed
 
 
@@ -143,6 +143,16 @@ def test_fit_explain_and_the_extender_leave_room_beside_the_gpu_of_an_unpinned_p
     worker.run(pod)
     assert predicted == {worker.state.grants.cpu.held} == {CPUSet.parse("1-3")}
     assert str(rebuilt.release(["p0"]).predict(pod).verdict.grants.cpu.held) == "8-10"
+
+
+def test_a_pod_level_pod_may_get_tokens_for_all_its_cpus_also_in_scope_container():
+    worker = gpu_worker([(4, 1, 0)], has_tokens=True)
+    worker.managers = node(regular(16, numa=2), topology_policy="single-numa-node", feature_gates=PODS_ON)
+    worker.run()
+    total = {"cpu": "6", "memory": "2Gi"}
+    pod = spec("2", {GPU: "1"}, resources={"requests": total, "limits": total})
+    result = fit_on_node(worker, pod, allocatable=ALLOCATABLE)
+    assert (str(result.numa_nodes), "is added" in "".join(result.estimate)) == ("1", True)
 
 
 def test_replicas_use_up_the_devices():

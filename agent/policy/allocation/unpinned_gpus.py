@@ -131,7 +131,10 @@ def describe_stranded_gpus(
             stranded = {}
             for mask, number in count_by_nodes(masks).items():
                 local = cpus_of_numa_nodes(manager, mask) & manager.managed
-                if not local & grants.cpu.default and local & grants.cpu.held:
+                if local & grants.cpu.default:
+                    continue
+                # `fit` knows the shared pool, but not who has the other ordinary CPUs.
+                if local - manager.reserved - manager.isolated or local & grants.cpu.held:
                     stranded[mask] = number
             if stranded and is_accelerator(resource):
                 yield (

@@ -35,7 +35,7 @@ from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.cpu_preferences import valid_preferences, with_granted
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.preferences import with_whole_cores
+from agent.policy.preferences import count_exclusive_cpus, with_whole_cores
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive, unplaced
 from agent.policy.reconcile.devices import devices_for_admission
 from agent.policy.reconcile.edits import describe_misspelled_fields
@@ -44,7 +44,12 @@ from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
 from agent.policy.reconcile.queue_gate import Answer
 from agent.policy.reconcile.steps import Handlers
-from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
+from agent.policy.reconcile.tokens.device_choice import (
+    NO_INVENTORY,
+    DeviceInventory,
+    list_device_requests,
+    predict_admission,
+)
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.options import TopologyScope
 
@@ -150,6 +155,7 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
         is_paused=node.is_paused,
         handlers=node.handlers,
         fingerprint=desired.fingerprint,
+        devices=node.devices,
     )
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
@@ -170,7 +176,7 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     queue = QueueFinding()
     if node.queues is not None and not admitted_by_kubelet(here.source):
         queue = node.queues.check_edit(node.state, here, desired)
-    notes += [*queue.notes(), *_collect_pod_warnings(managers, pod)]
+    notes += [*preview.notes, *queue.notes(), *_collect_pod_warnings(managers, pod)]
     return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
 
 
@@ -214,13 +220,14 @@ def _try_new_pod(
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
     amounts, inventory = PodAmounts(), node.inventory
-    is_workload = template is not None and template.kind != "Pod"  # only a kubelet runs its pods
+    is_workload = template is not None and template.kind != "Pod"
+    needs_kubelet = is_workload or bool(list_device_requests(pod, inventory))
     if replaced_pod is not None:  # its devices become free
         inventory = DeviceInventory.of(
             replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)), state
         )
     admit = partial(
-        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not is_workload
+        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not needs_kubelet
     )
     predicted = predict_admission(managers, state, pod, inventory, admit)
     verdict, held_devices = predicted.verdict, predicted.devices
@@ -234,10 +241,19 @@ def _try_new_pod(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
     names_numa_node = valid_preferences(pod).names_numa_node
-    if names_numa_node and capacity.has_kubelet and not is_workload:
+    if names_numa_node and capacity.has_kubelet and not needs_kubelet:
         notes.append("a pod can choose its NUMA node only in the agent's manifest directory, and not through a kubelet")
+    elif (
+        capacity.has_kubelet
+        and not needs_kubelet
+        and valid_preferences(pod)
+        and not count_exclusive_cpus(managers, pod)
+    ):
+        notes.append(
+            "this is the result in the agent's manifest directory; through a kubelet, its preferences are ignored"
+        )
     # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
-    if predicted.is_rejected_by_kubelet or (names_numa_node and is_workload):
+    if predicted.is_rejected_by_kubelet or (names_numa_node and needs_kubelet):
         derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
     if (
         replaced_pod is not None

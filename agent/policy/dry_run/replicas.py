@@ -83,7 +83,8 @@ def count_replicas(
         return (wanted, "", "") if wanted <= _MAX_TRIED else (_MAX_TRIED, "NotChecked", "no more replicas are tried")
 
     fit, reason, message = fill(state, inventory, hugepages, is_paused=is_paused)
-    empty, unused = replace(state, grants=fresh(managers), pods={}), replace(inventory, free=inventory.allocatable)
+    empty = replace(state, grants=fresh(managers), pods={})
+    unused = replace(inventory, free=inventory.allocatable, unpinned={})
     return ReplicaFit(
         wanted, fit, reason, message, fit if fit == wanted else fill(empty, unused, None, is_paused=False)[0]
     )

@@ -8,6 +8,7 @@ from enum import StrEnum
 from functools import partial
 
 from agent.model.pod import Pod
+from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
@@ -16,6 +17,7 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE, admitted_by_kubelet
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import goes_on
+from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.preferences import has_new_preferences
 from agent.policy.reconcile.queue_gate import Victim
@@ -44,6 +46,7 @@ class ResizePreview:
     reason: str = ""
     message: str = ""
     hint: str = ""
+    notes: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +93,7 @@ def preview_resize(
     is_paused: bool = False,
     handlers: Handlers = (),
     fingerprint: str = "",
+    devices: NodeDevices = NO_DEVICES,
 ) -> ResizePreview:
     """Simulate an in-place resize of a running pod to the resources of `pod`.
 
@@ -111,7 +115,8 @@ def preview_resize(
     wanted = [
         DesiredPod(desired, record.source, fingerprint if fingerprint and is_host_workload(uid) else record.fingerprint)
     ]
-    seen = Observation(wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]))
+    scope = ReconciliationScope(managers, state, wanted, wanted, [uid])
+    seen = Observation(wanted, paused=is_paused, devices=devices, scope=scope)
     plan = decide(managers, node, state, seen, {}, retry=True, handlers=handlers)
     after = plan.state
     for rejected in plan.refused.values():
@@ -119,9 +124,10 @@ def preview_resize(
     resized = after.pods[uid]
     if resized.resize.desired is not None:
         return _preview_pending_resize(after, resized.resize)
+    notes = alignment_notes(plan.misaligned, record.pod)
     if (mark := resized.unplaced or resized.degraded) is not None:
-        return ResizePreview(ResizeOutcome.DEGRADED, after, mark.reason, mark.message)
-    return ResizePreview(ResizeOutcome.ACCEPTED, after)
+        return ResizePreview(ResizeOutcome.DEGRADED, after, mark.reason, mark.message, notes=notes)
+    return ResizePreview(ResizeOutcome.ACCEPTED, after, notes=notes)
 
 
 def _preview_pending_resize(state: State, resize: Resize) -> ResizePreview:

@@ -75,15 +75,23 @@ def _order_away_from_devices(nodes: NodeMask, allocatable: DeviceNodes, last: No
 
 
 def free_device_hints(
-    nodes: NodeMask, free_devices: Sequence[NodeMask], all_devices: Sequence[NodeMask], count: int
+    nodes: NodeMask,
+    free_devices: Sequence[NodeMask],
+    all_devices: Sequence[NodeMask],
+    count: int,
+    reusable: Sequence[NodeMask] = (),
 ) -> ResourceHints:
-    """Return the kubelet's hints for `count` devices of one resource that it has not assigned yet."""
+    """Return the kubelet's hints for `count` devices of one resource that it has not assigned yet.
+
+    reusable: those of the free devices that the pod's init containers have. A hint must include them all.
+    """
     every = _restrict_to_nodes(all_devices, nodes)
     if not any(every.counts):
         return None
     size, exact = _min_numa_node_count(nodes, every, count)
     amounts = {node: count_on_nodes(free_devices, 1 << node) for node in node_ids(nodes)}
-    return CapacityHints(nodes, (Requirement(amounts, count),), size, exact=exact)
+    reused = [Requirement(dict.fromkeys(node_ids(mask), 1), 1) for mask in count_by_nodes(reusable) if mask]
+    return CapacityHints(nodes, (Requirement(amounts, count), *reused), size, exact=exact)
 
 
 def describe_devices(resource: str, masks: Sequence[NodeMask]) -> str:

@@ -244,7 +244,7 @@ def test_device_alignment_uses_memory_nodes_when_container_has_no_exclusive_cpus
             Grants(CPUState(pod_entries={"a": CPUSet.parse("8-15")})), "but is allocated CPUs on NUMA node 1", id="CPUs"
         ),
         pytest.param(
-            Grants(memory=MemoryState(pod_entries={"a": (MemoryBlock("memory", 1, 0b10),)})),
+            Grants(CPUState(CPUSet.parse("0-15")), MemoryState(pod_entries={"a": (MemoryBlock("memory", 1, 0b10),)})),
             "but is allocated memory on NUMA node 1",
             id="memory",
         ),
@@ -263,7 +263,7 @@ def test_device_is_aligned_if_on_any_numa_node_of_container_memory() -> None:
     here = Node()
     here.reconcile(reported_devices(), pod_with_device())
     blocks = (MemoryBlock("memory", 1, 0b10), MemoryBlock("hugepages-2Mi", 1, 0b01))
-    held = Grants(memory=MemoryState(entries={"a": {"app": blocks}}))
+    held = Grants(CPUState(CPUSet.parse("0-15")), MemoryState(entries={"a": {"app": blocks}}))
     state = replace(here.plan.state, grants=held, pods={"a": replace(here.plan.state.pods["a"], unplaced=None)})
     assert misaligned(here.managers, state, reported_devices(1)) == {}
 

@@ -2,15 +2,16 @@
 
 With a topology policy, the kubelet merges the hints of the free devices, and takes devices from the resulting NUMA nodes. Its
 choice within those nodes is arbitrary, and so is its whole choice under the policy none. Every possible choice is then tried.
+Later containers first reuse the devices of an init container, so those decide their NUMA nodes.
 Source: kubelet cm/devicemanager, generateDeviceTopologyHints and devicesToAllocate.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from agent.model.cpuset import NodeMask, node_ids
@@ -22,13 +23,15 @@ from agent.model.device_counts import (
     select_devices,
     subtract_devices,
 )
-from agent.model.pod import ContainerKind, Pod
+from agent.model.pod import Container, ContainerKind, Pod, QOSClass, most_at_once
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.state import EMPTY_STATE, State
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus, with_own_containers
-from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
+from agent.policy.cpumanager.static import exclusive_cpus
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers
+from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.reconcile.claim_admission import admit_without_claims
 from agent.policy.reconcile.devices import (
     explain_misalignment,
@@ -43,6 +46,7 @@ from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName, TopologyScope
 
 _MAX_CHOICES = 64  # bounds the trial admissions of one pod; the choices on the fewest NUMA nodes come first
+_Assignment = Mapping[str, DeviceNodes]  # by sidecar and app container, without the tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,15 +107,19 @@ class DeviceRequest(NamedTuple):
     container: str
     resource: str
     amount: int
+    kind: ContainerKind
 
 
 def list_device_requests(pod: Pod, inventory: DeviceInventory) -> list[DeviceRequest]:
     """Return the requests of a pod's sidecars and app containers for the node's devices."""
+    return [request for request in _list_requests(pod, inventory) if request.kind is not ContainerKind.INIT]
+
+
+def _list_requests(pod: Pod, inventory: DeviceInventory) -> list[DeviceRequest]:
     return [
-        DeviceRequest(each.name, resource, amount.value())
-        for each in pod.containers
-        if each.kind is not ContainerKind.INIT
-        for resource, amount in each.resources.limits.items()
+        DeviceRequest(container.name, resource, amount.value(), container.kind)
+        for container in pod.containers
+        for resource, amount in container.resources.limits.items()
         if resource in inventory.allocatable and amount.number > 0
     ]
 
@@ -120,10 +128,11 @@ def list_kubelet_choices(
     managers: Managers, state: State, pod: Pod, inventory: DeviceInventory
 ) -> list[Mapping[str, DeviceNodes]]:
     """Return the devices that the kubelet may assign to a stored pod, by container; none if it has none or is rejected."""
-    if not (requests := list_device_requests(pod, inventory)) or _describe_lacking_devices(requests, inventory):
+    requests = _list_requests(pod, inventory)
+    if not list_device_requests(pod, inventory) or _describe_lacking_devices(requests, inventory):
         return []
     (seen,) = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=True)
-    return list(islice(_kubelet_choices(managers, state, seen, inventory), _MAX_CHOICES))
+    return _list_distinct(islice(_kubelet_choices(managers, state, seen, inventory), _MAX_CHOICES))
 
 
 def predict_admission(
@@ -140,7 +149,7 @@ def predict_admission(
     admit: admits the pod with the given devices.
     is_stored: the pod is from the API server, so no admission policy will add CPU tokens to it.
     """
-    if not (requests := list_device_requests(pod, inventory)):
+    if not (requests := _list_requests(pod, inventory)):
         devices = with_local_devices({}, inventory.allocatable) if inventory.leaves_room else None
         verdict = admit_without_claims(pod, with_unpinned_cpus(devices, inventory.unpinned), admit)
         return Prediction(verdict, verdict.devices, inventory)
@@ -148,24 +157,33 @@ def predict_admission(
         return _rejected_by_kubelet(managers, state, pod, inventory, "UnexpectedAdmissionError", lacking)
     variants = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=is_stored)
     found = [list(islice(_kubelet_choices(managers, state, each, inventory), _MAX_CHOICES + 1)) for each in variants]
-    outcomes = [_try(managers, state, pod, choice, inventory, admit) for choices in found for choice in choices]
+    outcomes = [_try(managers, state, pod, choice, inventory, admit) for choice in _list_distinct(chain(*found))]
     if not outcomes:
         why = _describe_kubelet_rejection(managers, state, variants[0], inventory)
         return _rejected_by_kubelet(managers, state, pod, inventory, "TopologyAffinityError", why)
     best = min(outcomes, key=lambda each: (not each.verdict.admitted, bool(each.misaligned)))
-    best = replace(best, may_not_fit=not (all(found) and all(each.verdict.admitted for each in outcomes)))
+    best = replace(best, may_not_fit=None in chain(*found) or not all(each.verdict.admitted for each in outcomes))
     names = ", ".join(sorted({each.resource for each in requests}))
-    if any(len(choices) > _MAX_CHOICES for choices in found) or _has_init_container_devices(pod, inventory):
+    if any(len(choices) > _MAX_CHOICES for choices in found):
         return replace(best, caveat=f"the kubelet's choice of {names} is not predicted exactly")
-    if best.verdict.admitted and (
-        not all(found) or any(each.verdict.grants != best.verdict.grants for each in outcomes)
-    ):
-        effect = "whether the pod fits" if best.may_not_fit else "which CPUs the pod gets"
+    if best.verdict.admitted and (effect := _describe_uncertainty(best, outcomes)):
         unless = f", and on whether {CPU_TOKENS} is added to the pod" if len(variants) > 1 else ""
         return replace(
             best, caveat=f"{effect} depends on the NUMA nodes from which the kubelet assigns {names}{unless}"
         )
+    if best.verdict.admitted and _totals(requests) != _totals(list_device_requests(pod, inventory)):
+        return replace(best, caveat=f"the {names} that only an init container has counts as free for later pods")
     return best
+
+
+def _describe_uncertainty(best: Prediction, outcomes: Sequence[Prediction]) -> str:
+    if best.may_not_fit:
+        return "whether the pod fits"
+    if any(outcome.verdict.grants != best.verdict.grants for outcome in outcomes):
+        return "which CPUs the pod gets"
+    if not best.misaligned and any(outcome.misaligned for outcome in outcomes):
+        return "whether the pod is aligned"
+    return ""
 
 
 def _try(
@@ -201,7 +219,10 @@ def _rejected_by_kubelet(
 
 
 def _totals(requests: Sequence[DeviceRequest]) -> Counter[str]:
-    return sum((Counter({each.resource: each.amount}) for each in requests), Counter[str]())
+    totals = Counter[str]()
+    for resource in dict.fromkeys(request.resource for request in requests):
+        totals[resource] = most_at_once((own.kind, own.amount) for own in requests if own.resource == resource)
+    return totals
 
 
 def _describe_lacking_devices(requests: Sequence[DeviceRequest], inventory: DeviceInventory) -> str:
@@ -222,15 +243,9 @@ def _describe_kubelet_rejection(
             f"{count_on_nodes(free[resource], 1 << node)} on NUMA node {node}"
             for node in node_ids(managers.machine.numa_mask)
         )
-        for resource, amount in _totals(requests).items()
+        for resource, amount in sorted(_totals(requests).items(), key=lambda item: item[0] == CPU_TOKENS)
     )
     return f"the kubelet (topologyManagerPolicy {inventory.kubelet_policy}) cannot align {'; '.join(amounts)}"
-
-
-def _has_init_container_devices(pod: Pod, inventory: DeviceInventory) -> bool:
-    """Return whether an ordinary init container has devices, which the kubelet then reuses for later containers."""
-    init = (each for each in pod.containers if each.kind is ContainerKind.INIT)
-    return any(resource in inventory.allocatable for each in init for resource in each.resources.limits)
 
 
 def _requests_with_and_without_tokens(
@@ -242,12 +257,34 @@ def _requests_with_and_without_tokens(
     if is_requested := bool(requested_tokens(pod)):
         counts = {each.name: n.value() for each in pod.containers if (n := each.resources.limits.get(CPU_TOKENS))}
     else:
-        asked = exclusive_requests_in_scope(managers, pod)
-        counts = {requests[0].container: asked.pod_cpus} if asked.pod_cpus else dict(asked.cpus)
-    names = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT]
-    tokens = [DeviceRequest(name, CPU_TOKENS, counts[name]) for name in names if counts.get(name)]
-    both = sorted((*requests, *tokens), key=lambda each: names.index(each.container))
+        counts = _count_added_tokens(managers, pod, requests)
+    names = [each.name for each in pod.containers]
+    tokens = [
+        DeviceRequest(each.name, CPU_TOKENS, counts[each.name], each.kind)
+        for each in pod.containers
+        if counts.get(each.name)
+    ]
+    # Tokens come first, so that their many selections do not use up _MAX_CHOICES before the devices are varied.
+    both = sorted((*tokens, *requests), key=lambda each: names.index(each.container))
     return [both] if is_requested or not tokens else [both, requests]
+
+
+def _count_added_tokens(managers: Managers, pod: Pod, requests: Sequence[DeviceRequest]) -> dict[str, int]:
+    """Return what charts/pinfold/templates/cpu-tokens-policy.yaml adds to each container. It knows no topology scope."""
+    equipped = [request.container for request in requests if request.kind is not ContainerKind.INIT]
+    if not equipped or exclusive_requests(pod, managers.gates).qos is not QOSClass.GUARANTEED:
+        return {}
+    cpus = {container.name: exclusive_cpus(container) for container in pod.containers}
+    receivers = [container.name for container in pod.containers if container.kind is not ContainerKind.INIT]
+    if pod.resources is not None and pod_level_resources_set(pod):
+        cpus = dict.fromkeys(cpus, exclusive_cpus(Container(pod.name, resources=pod.resources)))
+        receivers = equipped[:1]
+    counts = {name: cpus[name] for name in receivers}
+    reused = sum(counts.get(container.name, 0) for container in pod.containers if container.kind is ContainerKind.APP)
+    for request in requests:
+        if request.kind is ContainerKind.INIT:
+            counts[request.container] = min(cpus[request.container], reused)
+    return counts
 
 
 def _with_tokens(managers: Managers, state: State, inventory: DeviceInventory) -> DeviceInventory:
@@ -264,39 +301,84 @@ def _with_tokens(managers: Managers, state: State, inventory: DeviceInventory) -
     )
 
 
+def _list_distinct(choices: Iterable[_Assignment | None]) -> list[_Assignment]:
+    distinct: list[_Assignment] = []
+    for choice in choices:
+        if choice is not None and choice not in distinct:
+            distinct.append(choice)
+    return distinct
+
+
 def _kubelet_choices(
     managers: Managers, state: State, requests: Sequence[DeviceRequest], inventory: DeviceInventory
-) -> Iterator[Mapping[str, DeviceNodes]]:
-    """Yield each assignment that the kubelet may make, by container and without the tokens; none if it rejects the pod."""
+) -> Iterator[_Assignment | None]:
+    """Yield each assignment that the kubelet may make, and None for each choice after which it rejects the pod."""
     machine = managers.machine
     policy = TopologyPolicy(TopologyPolicyName(inventory.kubelet_policy or TopologyPolicyName.NONE))
     is_pod_scope = inventory.kubelet_scope == TopologyScope.POD
+    merges_again = not is_pod_scope and policy.name is not TopologyPolicyName.NONE
 
-    def assign(index: int, left: DeviceInventory, affinity: NodeMask) -> Iterator[Mapping[str, DeviceNodes]]:
+    def assign(
+        index: int, left: DeviceInventory, reusable: DeviceNodes, affinity: NodeMask
+    ) -> Iterator[_Assignment | None]:
+        """reusable: the devices of earlier init containers. `left` counts them as free."""
         if index == len(requests):
             yield {}
             return
-        container, resource, amount = requests[index]
-        if index == 0 or not (is_pod_scope or requests[index - 1].container == container):
+        container, resource, amount, kind = requests[index]
+        if index == 0 or (merges_again and requests[index - 1].container != container):
             totals = _totals([each for each in requests if is_pod_scope or each.container == container])
             hints = {
-                name: free_device_hints(machine.numa_mask, left.free[name], left.allocatable[name], total)
+                name: free_device_hints(
+                    machine.numa_mask, left.free[name], left.allocatable[name], total, reusable.get(name, ())
+                )
                 for name, total in totals.items()
             }
             merged = merge(machine.numa_mask, machine.distances, policy, [hints])
             if not merged.admit:
+                yield None
                 return
             affinity = merged.best.affinity or 0
-        near = select_devices(left.free[resource], affinity)
-        forced = near if len(near) < amount else ()
-        pool = subtract_devices(left.free[resource], near) if len(near) < amount else near
-        selections = _selections(count_by_nodes(pool).most_common(), amount - len(forced))
-        for selected in islice(selections, 1 if resource == CPU_TOKENS else None):
-            held = {resource: combine_devices((forced, selected))}
-            for rest in islice(assign(index + 1, left.without([held]), affinity), _MAX_CHOICES + 1):
-                yield rest if resource == CPU_TOKENS else {**rest, container: {**rest.get(container, {}), **held}}
+        own = reusable.get(resource, ())
+        selections = _select_in_order(own, subtract_devices(left.free[resource], own), affinity, amount)
+        if resource == CPU_TOKENS and not (merges_again and _can_tokens_affect_others(policy, requests[index:])):
+            selections = islice(selections, 1)
+        for selected in selections:
+            unused = subtract_devices(own, selected)
+            if kind is ContainerKind.INIT:
+                yield from assign(
+                    index + 1, left, {**reusable, resource: combine_devices((unused, selected))}, affinity
+                )
+                continue
+            held = {resource: selected}
+            for rest in assign(index + 1, left.without([held]), {**reusable, resource: unused}, affinity):
+                if rest is None or resource == CPU_TOKENS:
+                    yield rest
+                else:
+                    yield {**rest, container: {**rest.get(container, {}), **held}}
 
-    return assign(0, _with_tokens(managers, state, inventory), 0)
+    return assign(0, _with_tokens(managers, state, inventory), {}, 0)
+
+
+def _can_tokens_affect_others(policy: TopologyPolicy, requests: Sequence[DeviceRequest]) -> bool:
+    """Return whether the tokens of the first container can change the devices of a later one, or get it rejected."""
+    later = {request.resource for request in requests if request.container != requests[0].container}
+    return CPU_TOKENS in later and (policy.name.is_strict or len(later) > 1)
+
+
+def _select_in_order(
+    reusable: Sequence[NodeMask], free: Sequence[NodeMask], affinity: NodeMask, amount: int
+) -> Iterator[CountedDevices]:
+    """Yield every way to take the reusable devices, then those within the affinity, then those of any NUMA node, then others."""
+    near = select_devices(free, affinity)
+    local = select_devices(free, -1) if affinity else free
+    forced: Sequence[NodeMask] = ()
+    for pool in (reusable, near, subtract_devices(local, near), subtract_devices(free, local)):
+        if len(forced) + len(pool) >= amount:
+            for selected in _selections(count_by_nodes(pool).most_common(), amount - len(forced)):
+                yield combine_devices((forced, selected))
+            return
+        forced = combine_devices((forced, pool))
 
 
 def _selections(groups: Sequence[tuple[NodeMask, int]], amount: int) -> Iterator[CountedDevices]:

@@ -12,6 +12,7 @@ from agent.fleet.admission_inputs import ADMISSION, decode_admission_inputs
 from agent.fleet.allocation_details import NO_DETAILS
 from agent.fleet.fit import evaluate_workload_fit
 from agent.fleet.rebuilt_state import RebuiltState
+from agent.fleet.room import NO_DEVICES
 from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
@@ -19,9 +20,10 @@ from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.node_fit import NodeCapacity
 from tests.fleet.agents import Worker
 from tests.fleet.fitting import ALLOCATABLE, GPU, fit, fit_on_node, manifest, spec, workload
+from tests.fleet.kubelets import Node, job
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import PODS_ON, named, node
-from tests.support.pods import app, guaranteed
+from tests.support.pods import app, guaranteed, init
 
 
 def gpu_worker(held=(), kubelet="single-numa-node", policy="single-numa-node", **fields):
@@ -153,6 +155,13 @@ def test_a_pod_level_pod_may_get_tokens_for_all_its_cpus_also_in_scope_container
     pod = spec("2", {GPU: "1"}, resources={"requests": total, "limits": total})
     result = fit_on_node(worker, pod, allocatable=ALLOCATABLE)
     assert (str(result.numa_nodes), "is added" in "".join(result.estimate)) == ("1", True)
+
+
+@pytest.mark.parametrize(("init_gpus", "gpus", "reason"), [(2, 1, ""), (1, 2, NO_DEVICES), (6, 0, NO_DEVICES)])
+def test_the_gpus_of_an_init_container_decide_the_numa_node(init_gpus, gpus, reason):
+    cluster = Node(gpus=(4, 4)).run(job("running", 3, 3))  # NUMA node 0 has one free GPU, and no free CPU
+    size, pod = f"cpu=500m memory=1Gi {GPU}={init_gpus}", job("new", 2, gpus)
+    assert cluster.reason(replace(pod, containers=(init(size, size), *pod.containers))) == reason
 
 
 def test_replicas_use_up_the_devices():

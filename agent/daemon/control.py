@@ -334,8 +334,8 @@ class ControlMethods:
         wanted, groups = self.enforcement.own.prepare_exec_cgroup(
             target, self.enforcement.get_intents(target), ContainerCgroup(pod.uid, container), process
         )
-        if self.host is not None and state.grants.cpu.held_by(pod.uid):
-            self.host.wait_until_applied()
+        if self.host is not None:
+            self.host.wait_until_applied(state.grants.cpu.held_by(pod.uid))
         log_event(_log, logging.INFO, "exec", pod=pod.namespaced_name, container=container, cpus=wanted.cpus)
         return ExecGrant(
             pod.uid,

@@ -127,7 +127,7 @@ class Node:
             wake=self.wake,
             poll=self.kubelet.refresh,
             find_pod=find,
-            wait_for_host=self.host_waits.append,
+            wait_for_host=lambda cpus, seconds: self.host_waits.append(seconds),
         )
         self.gate = StartGate(settings, loop, self.counters)
 

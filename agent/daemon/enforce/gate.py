@@ -170,7 +170,7 @@ class StartGate:
         if self.options.in_creation:
             outcome = outcome or start_outcome(snapshot, to_container_cgroup(container))
             if outcome is StartOutcome.PINNED:
-                self._waits.wait_for_host(deadlines)
+                self._waits.wait_for_host(container, deadlines)
             self._record_start(container, outcome)
         elif self.options.is_sandboxed(container):
             self.reported = self.reported.after_creation(container, spec or Settings())

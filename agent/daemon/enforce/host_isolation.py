@@ -127,6 +127,7 @@ class HostIsolation:
         self._watch: ChangeWatch | None = None  # created with the thread
         self._goal = DesiredIsolation()
         self._requested = self._completed = 0  # the number of isolation passes requested and completed
+        self._vacated = CPUSet()  # exclusive both in the last completed pass and in the one in progress
         self._behind_since = inf  # the time of the oldest request that no pass has completed yet
         self._busy_since = inf  # when the pass in progress began
         self._irqs_read_at = -inf  # when a pass last read all IRQs
@@ -145,15 +146,14 @@ class HostIsolation:
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
             self._request_isolation_pass(goal)
 
-    def wait_until_applied(self, timeout_seconds: float = inf) -> None:
-        """Block a container start until host isolation is applied or a timeout expires.
+    def wait_until_applied(self, cpus: CPUSet, timeout_seconds: float = inf) -> None:
+        """Block a container's start until the host has left its exclusive CPUs, or a timeout expires.
 
         All container starts share one deadline, so a hung write cannot delay each of them in turn.
         """
         with self._changed:
-            if self._completed != self._requested:
-                left = min(timeout_seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
-                self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
+            left = min(timeout_seconds, _WAIT_SECONDS, self._behind_since + _WAIT_SECONDS - time.monotonic())
+            self._changed.wait_for(lambda: (cpus & self._goal.exclusive) <= self._vacated, max(left, 0.0))
 
     def plan_restore(self) -> HostRestoreResult:
         """Return the host settings that `pinfold release` would restore, with their saved original values."""
@@ -246,6 +246,7 @@ class HostIsolation:
         while not stopping.is_set():
             with self._changed:
                 goal, request, result = self._goal, self._requested, self._report.result
+                self._vacated &= goal.exclusive
             began = self._busy_since = time.monotonic()
             # read before the pass, so that the next poll detects a change that is made while the pass runs
             polled = self._read_service_cpusets(goal, result), self._isolator.units.answer_count
@@ -275,6 +276,7 @@ class HostIsolation:
             is_idle = not goal.parts and not self._isolator.file.exists()
             with self._changed:
                 self._report, self._completed, self._busy_since = report, request, inf
+                self._vacated = goal.exclusive
                 self._behind_since = inf if request == self._requested else time.monotonic()
                 self._changed.notify_all()
             is_pod = partial(is_pod_unit, workloads=goal.workloads)

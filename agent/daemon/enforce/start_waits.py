@@ -51,7 +51,7 @@ class LoopAccess:
     wake: Callable[[], None]  # triggers a poll of the pod sources and an iteration
     poll: Callable[[], None]  # triggers only the poll; an iteration follows if the pods have changed
     find_pod: Callable[[str], DesiredPod | None]  # looks up a UID in the pod sources
-    wait_for_host: Callable[[float], object]  # waits for host isolation, for at most these seconds
+    wait_for_host: Callable[[CPUSet, float], object]  # waits until the host has left these CPUs, with a timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,9 +124,10 @@ class StartWaits:
             if writer is not None and not cpus <= writer.read_pod_cpus(container.pod_uid):
                 self._wait_for_neighbors(StartRequest(to_container_cgroup(container), container.pod, deadlines.loop))
 
-    def wait_for_host(self, deadlines: Deadlines) -> None:
-        """Give host isolation half of the remaining time."""
-        self._loop.wait_for_host((deadlines.loop - time.monotonic()) / 2)
+    def wait_for_host(self, container: NRIContainer, deadlines: Deadlines) -> None:
+        """Give host isolation half of the remaining time to leave the exclusive CPUs of the container's pod."""
+        cpus = self._loop.get_snapshot().state.grants.cpu.held_by(container.pod_uid)
+        self._loop.wait_for_host(cpus, (deadlines.loop - time.monotonic()) / 2)
 
     def pin(
         self, container: NRIContainer, deadlines: Deadlines, added: AddedCPUs, spec: Settings | None
@@ -150,7 +151,7 @@ class StartWaits:
         if outcome is None:
             return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
         if outcome is StartOutcome.PINNED:
-            self.wait_for_host(deadlines)
+            self.wait_for_host(container, deadlines)
         if not self._has_room(request) or self._must_be_counted(request):
             self._counters.add("pinfold_starts_before_neighbors_total")
             facts = {"pod": container.pod, "container": container.name, "why": "the reconcile loop is busy"}

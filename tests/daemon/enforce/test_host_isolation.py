@@ -8,6 +8,7 @@ import os
 import re
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePosixPath
 
 import click
@@ -201,6 +202,28 @@ def test_container_start_waits_for_host_isolation(node, monkeypatch):
     node.apply("cache", cpu="2")
     assert node.start_container("cache", 120) == "2-3"
     assert node.host.values()["workqueues"] == "0,4-7"
+
+
+def test_container_does_not_wait_until_the_host_has_left_the_cpus_of_a_later_pod(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 3600.0)
+    unblocked = threading.Event()
+    node.host.strike = lambda name, number: unblocked.wait()
+    with ThreadPoolExecutor() as pool:
+        try:
+            node.apply("cache", cpu="2")
+            assert pool.submit(node.start_container, "db", 3600).result(30) == "1"
+        finally:
+            unblocked.set()
+
+
+def test_container_waits_for_a_cpu_that_is_just_being_returned_to_the_host(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
+    node.host.strike = lambda name, number: time.sleep(0.05) if name == "setting" else None
+    node.delete("db")
+    wait_until(lambda: node.host.values()["system.slice"] == "0-7", "the first write")
+    node.apply("next")
+    assert node.start_container("next", 120) == "1"
+    assert node.host.values()["system.slice"] == WITHOUT_1
 
 
 def test_hung_host_write_does_not_block_containers_or_reconcile_loop(node, monkeypatch):

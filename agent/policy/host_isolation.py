@@ -68,6 +68,20 @@ class DesiredIsolation:
         """The online CPUs that are not exclusive."""
         return union(self.nodes.values()) - self.exclusive
 
+    @cached_property
+    def _moved(self) -> dict[CPUSet, CPUSet]:
+        """The results of `move_off_exclusive_cpus`. Many IRQs have the same affinity, and each is planned repeatedly."""
+        return {}
+
+    def move_off_exclusive_cpus(self, original: CPUSet) -> CPUSet:
+        """Return the affinity that replaces this one of an IRQ or of the workqueues."""
+        if original not in self._moved:
+            rest = self.free - self.boot_isolated
+            # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.
+            near = union(cpus for cpus in self.nodes.values() if cpus.mask & original.mask)
+            self._moved[original] = (original & rest) or (near & rest) or rest or self.free or original
+        return self._moved[original]
+
 
 @dataclass(frozen=True, slots=True)
 class AffinitySetting:
@@ -247,12 +261,7 @@ def _plan_mask(originals: OriginalHostAffinities, setting: AffinitySetting, desi
     original = _original_affinity(originals, setting)
     if setting.key[0] not in desired.parts or setting.exempt or not original & desired.exclusive:
         return setting, original, original
-    rest = desired.free - desired.boot_isolated
-    if remaining := original & rest:
-        return setting, original, remaining
-    # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.
-    near = union(cpus for cpus in desired.nodes.values() if cpus.mask & original.mask)
-    return setting, original, near & rest or rest or desired.free or original
+    return setting, original, desired.move_off_exclusive_cpus(original)
 
 
 @dataclass(frozen=True, slots=True)

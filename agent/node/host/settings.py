@@ -10,7 +10,7 @@ import errno
 import os
 import re
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
@@ -104,6 +104,7 @@ class HostSettings:
         self._files = files or HostFiles()
         self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
         self._nodes = root / "sys/devices/system/node"
+        self._node_cpus: dict[int, CPUSet] = {}  # read once for all IRQs in each `read`
 
     def host_path(self, name: str) -> Path:
         """Return the path of a host directory: its bind mount if there is one, and otherwise its standard path."""
@@ -126,6 +127,7 @@ class HostSettings:
         recall: returns an earlier reading of an IRQ that need not be read again.
         """
         reading = TargetSettings()
+        self._node_cpus = {}
         try:
             if target is IsolationTarget.SERVICES:
                 self._add_cgroups(reading, workload_cgroups, saved_cgroups)
@@ -290,8 +292,7 @@ class HostSettings:
         return self._irqs / ("default_smp_affinity" if name == DEFAULT_IRQ else f"{name}/smp_affinity_list")
 
     def _list_irqs(self) -> list[str]:
-        with _translate_read_errors(self._irqs):
-            numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
+        numbers = [name for name in self._list_directories(str(self._irqs)) if name.isdecimal()]
         return [DEFAULT_IRQ, *sorted(numbers, key=int)]
 
     def _walk_cgroups(self, known_workloads: Collection[PurePosixPath]) -> tuple[list[str], list[PurePosixPath]]:
@@ -344,10 +345,7 @@ class HostSettings:
         try:
             cpus = self._read_cpus(f"{directory}/smp_affinity_list")
             handlers, local = (known.handlers, known.local) if known else self._read_irq_device(directory)
-            delivered = CPUSet()  # empty if the IRQ is inactive
-            path = f"{directory}/effective_affinity_list"
-            with _translate_read_errors(path), suppress(OSError):  # not every architecture has the file
-                delivered = parse_cpuset_cached(self._files.read(path))
+            delivered = self._read_delivered_cpus(f"{directory}/effective_affinity_list")
         except HostSettingError:
             if not is_dir(Path(directory)):
                 return None
@@ -355,13 +353,23 @@ class HostSettings:
         is_passed_through = any(name.startswith("vfio") for name in handlers)
         return AffinitySetting(key, cpus, delivered or cpus, handlers=handlers, local=local, exempt=is_passed_through)
 
+    def _read_delivered_cpus(self, path: str) -> CPUSet:
+        """Return no CPUs if the IRQ is inactive, or if the architecture lacks the file."""
+        try:
+            return parse_cpuset_cached(self._files.read(path))
+        except OSError:
+            return CPUSet()
+        except CPUListError as error:
+            raise HostSettingError(f"{path}: {error}") from error
+
     def _read_irq_device(self, directory: str) -> tuple[tuple[str, ...], CPUSet]:
         """Return the names of an IRQ's handlers, and the CPUs of its NUMA node."""
-        with _translate_read_errors(directory):
-            handlers = tuple(self._files.children(directory))
+        handlers = tuple(self._list_directories(directory))
         with suppress(OSError, ValueError, HostSettingError):  # a kernel without NUMA
             if (node := int(self._files.read(f"{directory}/node"))) >= 0:
-                return handlers, self._read_cpus(f"{self._nodes}/node{node}/cpulist")
+                if node not in self._node_cpus:
+                    self._node_cpus[node] = self._read_cpus(f"{self._nodes}/node{node}/cpulist")
+                return handlers, self._node_cpus[node]
         return handlers, CPUSet()
 
     def _read_cpus_outside_partitions(self) -> CPUSet:
@@ -375,8 +383,18 @@ class HostSettings:
         return (possible - online) | self._read_cpus(self.cgroup_mount / "cpuset.cpus.effective")
 
     def _read_cpus(self, path: Path | str, parse: Callable[[str], CPUSet] = parse_cpuset_cached) -> CPUSet:
-        with _translate_read_errors(path):
+        try:
             return parse(self._files.read(str(path)))
+        except OSError as error:
+            raise _to_setting_error(path, error) from error
+        except CPUListError as error:
+            raise HostSettingError(f"{path}: {error}") from error
+
+    def _list_directories(self, path: str) -> list[str]:
+        try:
+            return self._files.children(path)
+        except OSError as error:
+            raise _to_setting_error(path, error) from error
 
 
 def check_service_isolation_support(cgroup_mount: Path) -> HostSettingError | None:
@@ -387,16 +405,6 @@ def check_service_isolation_support(cgroup_mount: Path) -> HostSettingError | No
         f"{cgroup_mount} is not a cgroup v2 hierarchy with the cpuset controller",
         hint="on cgroup v1, use `pinfold host-services` and set enforcement.hostIsolation.services: false",
     )
-
-
-@contextmanager
-def _translate_read_errors(path: Path | str) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise _to_setting_error(path, error) from error
-    except CPUListError as error:
-        raise HostSettingError(f"{path}: {error}") from error
 
 
 def _to_setting_error(path: Path | str, error: OSError) -> HostSettingError:

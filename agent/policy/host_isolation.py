@@ -36,7 +36,7 @@ DEFAULT_IRQ = "default"
 # A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
 # With cgroupsPerQOS: false there is no kubepods at all.
 _POD_CGROUP = re.compile(r"kubepods|^k8s\.io$|^(cri-containerd|crio)-[0-9a-f]{64}")
-_POD_UNIT = re.compile(r"kubepods|^(cri-containerd|crio)-[0-9a-f]{64}")
+_CONTAINER_UNIT = re.compile(r"(cri-containerd|crio)-[0-9a-f]{64}")
 
 
 class IsolationTarget(StrEnum):
@@ -361,10 +361,11 @@ def is_workload_cgroup(group: PurePosixPath, workloads: Collection[PurePosixPath
 
 def is_pod_unit(name: str, workloads: Iterable[PurePosixPath] = ()) -> bool:
     """Return whether this is the name of a pod's slice or scope, or of its drop-in directory."""
-    return name.endswith((".slice", ".scope", ".slice.d", ".scope.d")) and (
-        _POD_UNIT.search(name) is not None
-        or any(each.suffix == ".slice" and name.startswith((f"{each.stem}-", each.name)) for each in workloads)
-    )
+    if not name.endswith((".slice", ".scope", ".slice.d", ".scope.d")):
+        return False
+    if "kubepods" in name or _CONTAINER_UNIT.match(name):
+        return True
+    return any(group.suffix == ".slice" and name.startswith((f"{group.stem}-", group.name)) for group in workloads)
 
 
 def contains_workload_cgroup(group: PurePosixPath, workloads: Iterable[PurePosixPath]) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property
 
 from agent.model.machine import Machine
+from agent.model.pod import Pod
 from agent.model.state import PodPhase, State
 from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intents, LoweredLimits, released
 from agent.policy.grants import holds
@@ -33,6 +34,19 @@ class EnforcementTarget:
     allocatable_cpu_millis: int | None = None
     tolerance_bytes: int = 0  # `state.memoryTolerance`
     stopped: frozenset[str] = frozenset()  # the UIDs of the terminating pods that have no running container
+
+    @cached_property
+    def pods(self) -> Mapping[str, Pod]:
+        """The pods of the state, by UID."""
+        return {uid: record.pod for uid, record in self.state.pods.items()}
+
+    @cached_property
+    def options_for_pods(self) -> CgroupOptions:
+        """`cgroup_options` with what depends on all pods, so that a starting container need not visit them again."""
+        records = self.state.pods
+        standalone = frozenset(uid for uid, record in records.items() if not admitted_by_kubelet(record.source))
+        unpinned = frozenset(uid for uid, record in records.items() if record.may_have_lost_cpus)
+        return replace(self.cgroup_options(standalone), unpinned=unpinned)
 
     @cached_property
     def overflows(self) -> Mapping[Owner, Overflow]:
@@ -114,14 +128,8 @@ def compute_cgroup_intents(
 ) -> Intents:
     """Return the desired settings of all cgroups."""
     state, machine = target.state, target.machine
-    pods = {uid: record.pod for uid, record in state.pods.items()}
-    options = target.cgroup_options(
-        frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
-    )
-    unpinned = (uid for uid, record in state.pods.items() if record.may_have_lost_cpus)
-    options = replace(
-        options, unpinned=frozenset(unpinned), lowered_limits=lowered_limits or {}, added_cpus=added_cpus or {}
-    )
+    pods = target.pods
+    options = replace(target.options_for_pods, lowered_limits=lowered_limits or {}, added_cpus=added_cpus or {})
     if target.released:
         return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
     return Intents(state.grants, pods, options)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import chain
@@ -168,13 +168,26 @@ class KubepodsScan:
                     yield replace(key, inner=True), group / CRUN_SUBGROUP
 
     def _list_child_cgroups(self, parent: PurePosixPath) -> _Children:
-        if (listed := self._listed.get(parent)) is None:
-            names, listed = _list_child_names(self._hierarchy, parent), self._earlier.get(parent)
-            if listed is None or listed[0] != names:
-                groups = (parent / name for name in names)
-                listed = names, tuple((group, parsed) for group in groups if (parsed := parse_cgroup(group)))
-            self._listed[parent] = listed
-        return listed[1]
+        if parent in self._listed:
+            return self._listed[parent][1]
+        names = _list_child_names(self._hierarchy, parent)
+        earlier_names, children = self._earlier.get(parent, ([], ()))
+        if names != earlier_names:
+            children = tuple(_parse_children(parent, names, children))
+        self._listed[parent] = names, children
+        return children
+
+
+def _parse_children(
+    parent: PurePosixPath, names: Iterable[str], earlier: _Children
+) -> Iterator[tuple[PurePosixPath, ParsedCgroup]]:
+    """Reuse the earlier paths. Each new path object would also be hashed, formatted and compared again."""
+    known = {group.name: (group, parsed) for group, parsed in earlier}
+    for name in names:
+        if name in known:
+            yield known[name]
+        elif parsed := parse_cgroup(parent / name):
+            yield parent / name, parsed
 
 
 def scan_kubepods_cgroups(

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from agent.file_types import exists
@@ -23,6 +24,12 @@ TRANSIENT_UNITS = "run/systemd/transient"
 _HEADER = "# Written by pinfold, so that the setting survives `systemctl daemon-reload`.\n"
 _OWN_FILES = ("50-AllowedCPUs.conf", "50-AllowedMemoryNodes.conf", "50-CPUQuota.conf")
 _RECENT_SECONDS = 2.0  # systemd writes a drop-in first, and the cgroup later in the same call
+
+
+@lru_cache(maxsize=2048)
+def _join(directory: Path, name: str) -> Path:
+    """A start can wait for hundreds of drop-ins, and building their paths costs as much as writing them."""
+    return directory / name
 
 
 class DropInError(CgroupError):
@@ -45,7 +52,7 @@ class DropIns:
 
     def is_transient(self, unit: str) -> bool:
         """Return whether the unit runs, and systemd stores its properties in this directory."""
-        return exists(self._directory / unit)
+        return exists(_join(self._directory, unit))
 
     def store(self, unit: str, assignments: Mapping[str, str]) -> None:
         """Write one drop-in for each setting. Do nothing if the unit has stopped. Raises DropInError.
@@ -55,14 +62,17 @@ class DropIns:
         if not self.is_transient(unit):
             return
         self._units.add(unit)
-        directory = self._directory / f"{unit}.d"
+        directory = _join(self._directory, f"{unit}.d")
         section = "[Slice]" if unit.endswith(".slice") else "[Scope]"
         try:
-            directory.mkdir(0o755, exist_ok=True)
+            with suppress(FileExistsError):
+                directory.mkdir(0o755)
             for name, lines in assignments.items():
                 content = f"{_HEADER}{section}\n{lines}\n".encode()
+                path = _join(directory, f"50-{name}.conf")
+                temporary = _join(directory, f".50-{name}.conf.new")
                 with self._store_lock:
-                    replace_file(FileOps(), directory / f"50-{name}.conf", content, 0o644, sync=False)
+                    replace_file(FileOps(), path, content, 0o644, sync=False, temporary=temporary)
         except OSError as error:
             if self.is_transient(unit):
                 raise DropInError(directory, f"cannot write a drop-in: {error.strerror}") from error

@@ -199,6 +199,7 @@ class ParsedCgroup:
     inner: bool = False  # below the container's cgroup: crun's `container`, or one that the workload created
 
 
+@lru_cache(maxsize=1024)  # each change of the shared pool asks again for every cgroup that it writes
 def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
     """Parse a cgroup path under kubepods, for either cgroup driver and any cgroupRoot.
 

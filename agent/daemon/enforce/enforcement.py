@@ -50,7 +50,6 @@ from agent.policy.cgroups.tasks import TaskLocation, adjust_settings_for_task_lo
 from agent.policy.cgroups.verification import (
     describe_observe_only_mode,
 )
-from agent.policy.grants import holds
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
 from agent.policy.resize.state import Actuation, in_progress
 
@@ -404,13 +403,10 @@ class Enforcement:
         """Remember how the kubelet's pinned pods use the shared pool. After a write through the runtime, they must be read."""
         if self.through_runtime:
             return
-        state = target.state
-        groups = read.located.seen.groups
-        started = {key.pod for key in groups if isinstance(key, ContainerCgroup) and key.instance}
-        uids = {uid for uid in started if holds(state.grants, uid) and uid not in self.added_cpus}
-        pool = state.grants.cpu.default & target.machine.topology.all
+        online = target.machine.topology.all
+        followers = find_pool_followers(target.state, intents, read.located.seen.groups, online, self.added_cpus)
         unread = {} if read.scope is None else without_keys(self._followers, read.scope)
-        self._followers = {**unread, **find_pool_followers(intents, groups, uids, pool, state.policy.reserved_cpus)}
+        self._followers = {**unread, **followers}
 
     def _verify(
         self,

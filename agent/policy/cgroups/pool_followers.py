@@ -6,22 +6,28 @@ and 4-7, and the exclusive container needs nothing.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.intents import Intents
-from agent.policy.cgroups.names import CgroupKey, QOSCgroup
+from agent.model.state import State
+from agent.policy.cgroups.intents import AddedCPUs, Intents
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, QOSCgroup
+from agent.policy.grants import holds
 
 # By the pod's UID: its cgroups that have the shared pool, each with the exclusive CPUs that it has too.
 PoolFollowers = Mapping[str, Mapping[CgroupKey, CPUSet]]
 
 
 def find_pool_followers(
-    intents: Intents, cgroups: Iterable[CgroupKey], uids: Collection[str], pool: CPUSet, reserved: CPUSet
+    state: State, intents: Intents, cgroups: Collection[CgroupKey], online: CPUSet, added_cpus: AddedCPUs
 ) -> PoolFollowers:
-    """Return those of the pods `uids` in which each cgroup has the whole pool, or does not depend on the pool."""
+    """Return the kubelet's running pinned pods in which each cgroup has the whole pool, or does not depend on the pool."""
+    pool = state.grants.cpu.default & online
+    reserved = state.policy.reserved_cpus
     if pool <= reserved:  # a pod with the pool would look like one that has only the reserved CPUs
         return {}
+    started = {key.pod for key in cgroups if isinstance(key, ContainerCgroup) and key.instance}
+    uids = {uid for uid in started if holds(state.grants, uid) and uid not in added_cpus}
     followers: dict[str, dict[CgroupKey, CPUSet]] = {}
     irregular = set()
     for key in cgroups:

@@ -306,11 +306,7 @@ class Daemon:
         decisions = None
         if listing is not None:
             with self._problems.catching_errors("decision"):
-                started = time.perf_counter()
-                # Observe even if no decision follows, so that restarted containers get their allocations.
-                self._status.seen = self._observer.collect_inputs(listing)
-                if may_decide:
-                    decisions = self._decide(self._status.seen, started)
+                decisions = self._observe_and_decide(listing, may_decide=may_decide)
         has_decided = decisions is not None
         self._status.follows_pods = has_decided and not self._observer.unreachable
         self._maintain_files(resync=resync, has_decided=has_decided)
@@ -324,6 +320,25 @@ class Daemon:
         self._publish()
         if has_decided:
             self._observer.end_iteration(made_decisions=bool(decisions))
+
+    def _observe_and_decide(self, listing: ManifestListing, *, may_decide: bool) -> tuple[Decision, ...] | None:
+        """Observe even if no decision follows, so that restarted containers get their allocations.
+
+        In a burst, more pods arrive while the first is allocated. They get a second round, so that the neighbors move only once.
+        There is none beside manifests, because the host's queues review each decision about those in `after_decision`.
+        """
+        decisions: tuple[Decision, ...] = ()
+        for _ in range(2):
+            started = time.perf_counter()
+            pool = self._state_manager.state.grants.cpu.default
+            self._status.seen = self._observer.collect_inputs(listing)
+            if not may_decide:
+                return None
+            decisions += self._decide(self._status.seen, started)
+            has_pool_shrunk = not pool <= self._state_manager.state.grants.cpu.default
+            if listing.pods or not has_pool_shrunk or not self.inbox.has_changes:
+                break
+        return decisions
 
     def _decide(self, seen: Observation, started: float) -> tuple[Decision, ...]:
         """Make the allocation decisions, save them and log them. Raises StateWriteError, and then changes nothing.

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from agent.daemon.enforce.loaded_cpusets import CALLS_PER_PASS
+from agent.daemon.features import Feature
 from tests.daemon.scripted_node import iterate
 from tests.daemon.systemd_node import BEST_EFFORT, BURSTABLE, KERNELS, SystemdNode, pin_pod
 
@@ -48,6 +49,27 @@ def test_new_pinned_pod_costs_three_calls_beside_guaranteed_neighbors(node):
     with node.running():
         calls, _ = pin_pod(node)
         assert (calls, list_misplaced(node)) == (3, [])
+
+
+@pytest.mark.parametrize(("pods", "moves"), [(2, 1), (4, 2)])
+def test_pod_that_arrives_during_an_allocation_joins_its_pass_but_a_third_round_does_not(node, pods, moves):
+    arriving = []
+
+    class Burst(Feature):
+        name = "burst"
+
+        def before_allocation(self):
+            if arriving:
+                node.start_pod(arriving.pop(), app="1")
+                node.daemon.inbox.notify()
+
+    with node.running(features=[Burst()]):
+        arriving += [f"burst{number}" for number in range(1, pods)]
+        pin_pod(node)
+        iterate(node)
+        units = [body[0] for _, body in node.systemd.manager.calls]
+        assert (len(node.manager.state.grants.cpu.entries), list_misplaced(node)) == (1 + pods, [])
+        assert units.count("kubepods-burstable.slice") == moves
 
 
 def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):

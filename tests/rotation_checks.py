@@ -287,7 +287,7 @@ CHECKS = {
     ),
     "nspawn": Check(
         "5",
-        4,
+        8,
         "tools",
         (
             "agent/daemon/host_queues/",

@@ -240,18 +240,14 @@ def _try_new_pod(
     derivation = _analyze_admission(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
-    names_numa_node = valid_preferences(pod).names_numa_node
-    if names_numa_node and capacity.has_kubelet and not needs_kubelet:
-        notes.append("a pod can choose its NUMA node only in the agent's manifest directory, and not through a kubelet")
-    elif (
-        capacity.has_kubelet
-        and not needs_kubelet
-        and valid_preferences(pod)
-        and not count_exclusive_cpus(managers, pod)
-    ):
-        notes.append(
-            "this is the result in the agent's manifest directory; through a kubelet, its preferences are ignored"
-        )
+    preferences = valid_preferences(pod)
+    names_numa_node = preferences.names_numa_node
+    if preferences and capacity.has_kubelet and not needs_kubelet:
+        directory = "the agent's manifest directory"
+        if names_numa_node:
+            notes.append(f"a pod can choose its NUMA node only in {directory}, and not through a kubelet")
+        elif not count_exclusive_cpus(managers, pod):
+            notes.append(f"this is the result in {directory}; through a kubelet, its preferences are ignored")
     # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
     if predicted.is_rejected_by_kubelet or (names_numa_node and needs_kubelet):
         derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())

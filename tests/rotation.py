@@ -28,7 +28,7 @@ GROUPS = ("1", "2", "3", "4", "5", "6")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
 # A run may take 75 minutes. Its group takes up to 50, and a new machine needs 5 more for packages and images.
 EXTRA_MINUTES = 20
-SLOWEST_GROUP = "2"  # its virtual machines alone take over 40 minutes, so it has no time for other checks
+SLOWEST_GROUPS = ("2", "3")  # their virtual machines alone take about 40 minutes, which leaves no time for other checks
 
 
 class RotationError(Exception):
@@ -79,7 +79,7 @@ def add_checks(value: str, reasons: Mapping[str, str]) -> tuple[str, list[str]]:
     reasons: why each check should run, beginning with the most urgent one.
     """
     lines = []
-    minutes_left = 0 if first_group(value) == SLOWEST_GROUP else EXTRA_MINUTES
+    minutes_left = 0 if first_group(value) in SLOWEST_GROUPS else EXTRA_MINUTES
     for name, reason in reasons.items():
         if name in parse(value):
             continue

@@ -15,7 +15,7 @@ from tests.rotation import (
     BASE_VARIABLE,
     EXTRA_MINUTES,
     GROUPS,
-    SLOWEST_GROUP,
+    SLOWEST_GROUPS,
     VARIABLE,
     Rotation,
     RotationError,
@@ -132,7 +132,7 @@ def test_group_stays_due_until_it_has_passed(checkout):
 def test_change_since_the_last_pass_adds_its_check(checkout, change):
     if change != "new file":
         checkout.commit(MODULE)
-    checkout.run()
+    checkout.run(**{VARIABLE: "all"})
     if change == "commit":
         checkout.commit(MODULE)
         checkout.commit("README.md")
@@ -184,7 +184,7 @@ def test_changes_never_exceed_the_extra_time_and_postponed_checks_come_first(che
         group, *extra = value.split(",")
         assert sum(CHECKS[name].minutes for name in extra) <= EXTRA_MINUTES
         assert {*waiting, *changed} <= {*parse(value), *list_postponed(lines)}
-        if group == SLOWEST_GROUP:
+        if group in SLOWEST_GROUPS:
             assert extra == []
         elif backlog := [name for name in waiting if name in parse(f"{group},all") - parse(group)]:
             assert extra[0] == backlog[0]

@@ -398,7 +398,7 @@ def later_limits() -> Any:
 def page_cache() -> Any:
     group = slice_of("capped")
     seen = {"usage": int((group / "memory.current").read_text()), "before": sleepers("7779")}
-    seen |= {size: pinfold("pin", CAPPED, f"--memory={size}") | limits(group) for size in ("8Mi", "16Mi")}
+    seen |= {size: pinfold("pin", CAPPED, f"--memory={size}") | limits(group) for size in ("8Mi", "20Mi")}
     return seen | {"after": sleepers("7779"), "events": (group / "memory.events").read_text()}
 
 

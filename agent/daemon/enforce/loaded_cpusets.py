@@ -15,21 +15,25 @@ from agent.model.derived import find_changed_keys
 from agent.model.state import State
 from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.drift import Drift
-from agent.policy.cgroups.names import CgroupKey, PodCgroup
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 
 CALLS_PER_PASS = 3  # the next start may have to wait for them
 
 
-def find_resized_pods(before: State, after: State) -> set[str]:
-    """Return the UIDs of the pods that are new, or whose size or exclusive CPUs have changed."""
-    uids = set(find_changed_keys(before.grants.cpu.entries, after.grants.cpu.entries))
-    uids.update(find_changed_keys(before.grants.cpu.pod_entries, after.grants.cpu.pod_entries))
+def find_changed_pods(before: State, after: State) -> tuple[set[str], set[str]]:
+    """Return the UIDs of the pods whose size or exclusive CPUs have changed, and of those that are new or newly placed."""
+    reallocated = set(find_changed_keys(before.grants.cpu.entries, after.grants.cpu.entries))
+    reallocated.update(find_changed_keys(before.grants.cpu.pod_entries, after.grants.cpu.pod_entries))
+    resized = {uid for uid in reallocated if before.grants.cpu.held_by(uid)}
+    arrived = reallocated - resized
     for uid in find_changed_keys(before.pods, after.pods):
         old = before.pods.get(uid)
         new = after.pods.get(uid)
-        if old is None or new is None or (old.pod, old.resize) != (new.pod, new.resize):
-            uids.add(uid)
-    return uids
+        if old is None:
+            arrived.add(uid)
+        elif new is not None and (old.pod, old.resize) != (new.pod, new.resize):
+            resized.add(uid)
+    return resized, arrived
 
 
 class LoadedCpusets:
@@ -39,11 +43,14 @@ class LoadedCpusets:
         self._units = units
         self._state: State | None = None
         self._urgent: set[str] = set()  # UIDs
+        self._resized: set[str] = set()  # the urgent pods that go first
 
     def follow(self, state: State) -> None:
         """Note the pods whose slices the kubelet is about to update, or has just updated."""
         if self._state is not None and state is not self._state:
-            self._urgent |= find_resized_pods(self._state, state)
+            resized, arrived = find_changed_pods(self._state, state)
+            self._resized |= resized
+            self._urgent |= resized | arrived
             self._urgent.intersection_update(state.pods)
         self._state = state
 
@@ -59,12 +66,18 @@ class LoadedCpusets:
         """Load the urgent cpusets. After a periodic pass that had nothing to write (`is_idle`), also load the oldest others."""
         unloaded = self._units.unloaded
         # A pod stays urgent until the kubelet has created its slice, and that is loaded.
-        urgent = {uid: paths[PodCgroup(uid)] for uid in sorted(self._urgent) if PodCgroup(uid) in paths}
+        uids = [*sorted(self._resized), *sorted(self._urgent - self._resized)]
+        urgent = {uid: paths[PodCgroup(uid)] for uid in uids if PodCgroup(uid) in paths}
         groups = [group for group in urgent.values() if group in unloaded]
         if is_idle:
             groups += unloaded
         self._units.load_cpusets(groups[:CALLS_PER_PASS])
         self._urgent -= {uid for uid, group in urgent.items() if group not in self._units.unloaded}
+        self._resized &= self._urgent
+        if self._urgent:
+            # A new agent can find a hundred running pods. They must not add calls to each of the next passes.
+            running = {key.pod for key in paths if isinstance(key, ContainerCgroup)}
+            self._urgent -= running - self._resized
 
     def load_all(self) -> None:
         """Load every cpuset, because no later pass will repair what a resize reverts."""

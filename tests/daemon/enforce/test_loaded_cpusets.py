@@ -72,6 +72,30 @@ def test_pod_that_arrives_during_an_allocation_joins_its_pass_but_a_third_round_
         assert units.count("kubepods-burstable.slice") == moves
 
 
+def list_running_pods_at_once(node):
+    """Their names are sorted before those of the fixture."""
+    for number in range(3 * CALLS_PER_PASS):
+        node.start_pod(f"adopted{number}", app="0.1")
+
+
+def test_many_running_pods_that_are_listed_at_once_add_no_calls_to_the_next_start(node):
+    with node.running():
+        list_running_pods_at_once(node)
+        iterate(node)
+        calls, _ = pin_pod(node)
+        assert (calls, list_misplaced(node)) == (3, [])
+
+
+def test_resized_pod_is_loaded_before_new_pods(node):
+    with node.running():
+        pin_pod(node)
+        list_running_pods_at_once(node)
+        node.list_pod("fraction0", app="0.2")
+        iterate(node)
+        update_slices(node, "fraction0")
+        assert list_misplaced(node) == []
+
+
 def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):
     with node.running():
         pin_pod(node)

@@ -127,7 +127,8 @@ class HostIsolation:
         self._watch: ChangeWatch | None = None  # created with the thread
         self._goal = DesiredIsolation()
         self._requested = self._completed = 0  # the number of isolation passes requested and completed
-        self._vacated = CPUSet()  # exclusive both in the last completed pass and in the one in progress
+        # for each part, the CPUs that it avoids both in the last completed pass and in the one in progress
+        self._vacated: dict[IsolationTarget, CPUSet] = {}
         self._behind_since = inf  # the time of the oldest request that no pass has completed yet
         self._busy_since = inf  # when the pass in progress began
         self._irqs_read_at = -inf  # when a pass last read all IRQs
@@ -153,7 +154,7 @@ class HostIsolation:
         """
         with self._changed:
             left = min(timeout_seconds, _WAIT_SECONDS, self._behind_since + _WAIT_SECONDS - time.monotonic())
-            self._changed.wait_for(lambda: (cpus & self._goal.exclusive) <= self._vacated, max(left, 0.0))
+            self._changed.wait_for(partial(self._has_left, cpus), max(left, 0.0))
 
     def plan_restore(self) -> HostRestoreResult:
         """Return the host settings that `pinfold release` would restore, with their saved original values."""
@@ -218,6 +219,10 @@ class HostIsolation:
             if self._watch is not None:
                 self._watch.close()
 
+    def _has_left(self, cpus: CPUSet) -> bool:
+        exclusive = cpus & self._goal.exclusive
+        return all(exclusive <= self._vacated.get(part, CPUSet()) for part in self._goal.parts)
+
     def _is_stalled(self) -> bool:
         return time.monotonic() - self._busy_since > _STALLED_SECONDS
 
@@ -246,7 +251,7 @@ class HostIsolation:
         while not stopping.is_set():
             with self._changed:
                 goal, request, result = self._goal, self._requested, self._report.result
-                self._vacated &= goal.exclusive
+                self._vacated = {part: self._vacated.get(part, CPUSet()) & goal.exclusive for part in goal.parts}
             began = self._busy_since = time.monotonic()
             # read before the pass, so that the next poll detects a change that is made while the pass runs
             polled = self._read_service_cpusets(goal, result), self._isolator.units.answer_count
@@ -276,7 +281,7 @@ class HostIsolation:
             is_idle = not goal.parts and not self._isolator.file.exists()
             with self._changed:
                 self._report, self._completed, self._busy_since = report, request, inf
-                self._vacated = goal.exclusive
+                self._vacated = dict.fromkeys(goal.parts, goal.exclusive)
                 self._behind_since = inf if request == self._requested else time.monotonic()
                 self._changed.notify_all()
             is_pod = partial(is_pod_unit, workloads=goal.workloads)

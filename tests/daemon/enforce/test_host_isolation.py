@@ -226,6 +226,19 @@ def test_container_waits_for_a_cpu_that_is_just_being_returned_to_the_host(node,
     assert node.host.values()["system.slice"] == WITHOUT_1
 
 
+def test_container_waits_for_a_part_that_a_reload_has_just_enabled(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
+    node.configure(enforcement={"hostIsolation": {"workqueues": False}})
+    node.call("reload")
+    node.settled()
+    assert node.host.values()["workqueues"] == "0-7"
+    node.host.strike = lambda name, number: time.sleep(0.3) if name == "setting" else None
+    node.configure(enforcement={"hostIsolation": True})
+    node.call("reload")
+    assert node.start_container("db", 120) == "1"
+    assert node.host.values()["workqueues"] == WITHOUT_1
+
+
 def test_hung_host_write_does_not_block_containers_or_reconcile_loop(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_STALLED_SECONDS", 0.0)
     unblocked = threading.Event()

@@ -28,7 +28,7 @@ _RECENT_SECONDS = 2.0  # systemd writes a drop-in first, and the cgroup later in
 
 @lru_cache(maxsize=2048)
 def _join(directory: Path, name: str) -> Path:
-    """A start can wait for hundreds of drop-ins, and building their paths costs as much as writing them."""
+    """A start can wait for hundreds of drop-ins, and pathlib is slow to build their paths."""
     return directory / name
 
 

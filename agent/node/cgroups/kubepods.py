@@ -186,8 +186,10 @@ def _parse_children(
     for name in names:
         if name in known:
             yield known[name]
-        elif parsed := parse_cgroup(parent / name):
-            yield parent / name, parsed
+            continue
+        group = parent / name
+        if parsed := parse_cgroup(group):
+            yield group, parsed
 
 
 def scan_kubepods_cgroups(

@@ -398,7 +398,9 @@ def later_limits() -> Any:
 def page_cache() -> Any:
     group = slice_of("capped")
     seen = {"usage": int((group / "memory.current").read_text()), "before": sleepers("7779")}
-    seen |= {size: pinfold("pin", CAPPED, f"--memory={size}") | limits(group) for size in ("8Mi", "20Mi")}
+    seen["bytes"] = (16 if (group / "memory.reclaim").exists() else 20) << 20  # otherwise 4Mi stay for the cache
+    for name, mib in (("8Mi", 8), ("enough", seen["bytes"] >> 20)):
+        seen[name] = pinfold("pin", CAPPED, f"--memory={mib}Mi") | limits(group)
     return seen | {"after": sleepers("7779"), "events": (group / "memory.events").read_text()}
 
 

@@ -189,7 +189,7 @@ def test_memory_can_be_lowered_below_the_page_cache_but_not_below_shared_memory(
     seen = step(everything, "page_cache")
     assert seen["usage"] > 48 << 20
     assert ("below current usage" in seen["8Mi"]["error"], int(seen["8Mi"]["memory.max"])) == (True, 96 << 20)
-    assert (seen["20Mi"]["error"], int(seen["20Mi"]["memory.max"])) == ("", 20 << 20)
+    assert (seen["enough"]["error"], int(seen["enough"]["memory.max"])) == ("", seen["bytes"])
     assert (seen["after"], "oom_kill 0" in seen["events"]) == (seen["before"], True)
 
 
@@ -214,7 +214,8 @@ def test_status_names_a_pin_without_a_unit(everything: Seen, name: str) -> None:
 def test_unpin_removes_a_drop_in_without_a_pod_and_its_hidden_limits(everything: Seen) -> None:
     seen = step(everything, "deleted_manifest")
     assert any("`pinfold unpin capped.service`" in each for each in seen["problems"])
-    assert (seen["before"], seen["after"], seen["runs"]) == ({"memory.max": str(20 << 20)}, {}, True)
+    limit = step(everything, "page_cache")["bytes"]
+    assert (seen["before"], seen["after"], seen["runs"]) == ({"memory.max": str(limit)}, {}, True)
     assert ([each for each in seen["later"] if "unpin" in each], seen["files"]) == ([], [])
 
 

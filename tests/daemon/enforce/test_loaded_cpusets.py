@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 
 import pytest
@@ -51,9 +52,14 @@ def test_new_pinned_pod_costs_three_calls_beside_guaranteed_neighbors(node):
         assert (calls, list_misplaced(node)) == (3, [])
 
 
-@pytest.mark.parametrize(("pods", "moves"), [(2, 1), (4, 2)])
-def test_pod_that_arrives_during_an_allocation_joins_its_pass_but_a_third_round_does_not(node, pods, moves):
+@pytest.mark.parametrize(("pods", "has_manifest", "moves"), [(2, False, 1), (4, False, 2), (2, True, 2)])
+def test_burst_gets_one_more_round_before_its_pass_except_beside_manifests(node, pods, has_manifest, moves):
     arriving = []
+    manifests = node.folder / "manifests"
+    manifests.mkdir()
+    if has_manifest:
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "job"}, "spec": {"containers": [{"name": "a"}]}}
+        (manifests / "job.json").write_text(json.dumps(pod))
 
     class Burst(Feature):
         name = "burst"
@@ -63,7 +69,7 @@ def test_pod_that_arrives_during_an_allocation_joins_its_pass_but_a_third_round_
                 node.start_pod(arriving.pop(), app="1")
                 node.daemon.inbox.notify()
 
-    with node.running(features=[Burst()]):
+    with node.running(features=[Burst()], manifests=manifests):
         arriving += [f"burst{number}" for number in range(1, pods)]
         pin_pod(node)
         iterate(node)

@@ -29,6 +29,7 @@ RELEASES = {
     "2e76204e": "0.4.0",
     "d89a9b0f": "0.5.0",
     "32841cff": "0.6.0",
+    "676f84b0": "0.7.0",
 }
 WITH_AGENT_NAMES = ("559022d", "cebf10e", "8a4be03")  # later releases add public names only to `pinfold`
 PUBLIC = (
@@ -84,7 +85,11 @@ def _parameters(function: Any) -> str:
 
 
 def _defined_names(module: ModuleType) -> list[str]:
-    """Return the public names that a module defines or lists in `__all__`. Other imported names do not count."""
+    """Return the public names that a module defines or lists in `__all__`.
+
+    Without `__all__`, the constants that it imports from `agent` count too. Unlike an imported class or function, they
+    have no `__module__` that shows a user where they belong.
+    """
     names = list(getattr(module, "__all__", ()))
     if module.__name__.endswith("_pb2"):  # protobuf creates the classes at import time
         file = module.DESCRIPTOR
@@ -102,6 +107,9 @@ def _defined_names(module: ModuleType) -> list[str]:
         elif isinstance(statement, ast.Assign | ast.AnnAssign):
             stored = (each for each in ast.walk(statement) if isinstance(each, ast.Name))
             names += [each.id for each in stored if isinstance(each.ctx, ast.Store) and each.id in vars(module)]
+        elif isinstance(statement, ast.ImportFrom) and not hasattr(module, "__all__"):
+            imported = statement.names if str(statement.module).startswith("agent.") else []
+            names += filter(str.isupper, (alias.asname or alias.name for alias in imported))
     return sorted({name for name in names if not name.startswith("_")})
 
 

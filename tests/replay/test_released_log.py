@@ -1,5 +1,6 @@
 """The decision logs of earlier releases still replay, even if rejection messages are now worded differently."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -28,3 +29,15 @@ def test_decision_log_of_each_release_replays_without_differences(capsys, versio
     output = capsys.readouterr()
     assert exited.value.code == 0
     assert f"{records} ok, 0 differ" in output.out + output.err
+
+
+def test_decision_log_with_divided_cpus_replays(capsys):
+    """A later release may place a pod with devices better, which `--check` reports as a difference."""
+    log = FIXTURES / "decision-log-0.7.0.jsonl"
+    assert '"divides_cpus":true' in log.read_text()
+    with pytest.raises(SystemExit) as exited:
+        main(["replay", str(log)])
+    assert exited.value.code == 0
+    results = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [result["id"] for result in results] == [json.loads(line)["id"] for line in log.read_text().splitlines()]
+    assert [result for result in results if "output" not in result] == []

@@ -306,7 +306,12 @@ def _collect_lint_findings(
 ) -> tuple[LintFinding, ...]:
     desired, prefix_paths = template.desired, template.prefix_finding_paths
     findings = lint_manifest(
-        desired, gates, scope, removes_pod_quota=removes_pod_quotas(config), prefix_paths=prefix_paths
+        desired,
+        gates,
+        scope,
+        removes_pod_quota=removes_pod_quotas(config),
+        pins_memory=config.memoryManagerPolicy == "Static",
+        prefix_paths=prefix_paths,
     )
     about_devices = prefix_paths(_lint_device_preferences(desired.pod, gates, config))
     advice = "to check the complete pod, pass one that the controller has created"

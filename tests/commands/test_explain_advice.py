@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from agent.commands.explain import command
@@ -30,3 +32,16 @@ def test_advice_is_a_fix_only_if_the_pod_asks_for_exclusive_cpus() -> None:
     assert "to fix" not in small
     assert "for exclusive CPUs: set its cpu request and limit to 1" in small
     assert "to fix: set its cpu request and limit to 4" in large
+
+
+@pytest.mark.parametrize("policy", ["None", "Static"])
+@pytest.mark.parametrize("mode", [("--lint",), ("--sysroot", str(TWO_SOCKETS))], ids=["lint", "node"])
+def test_fractional_container_is_promised_pinned_memory_only_with_the_static_policy(mode, policy) -> None:
+    amounts = {"cpu": "4", "memory": "2Gi"}
+    container = {"name": "main", "image": "app", "resources": {"limits": {"cpu": "500m", "memory": "1Gi"}}}
+    spec = {"containers": [container], "resources": {"requests": amounts, "limits": amounts}}
+    manifest = json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, "spec": spec})
+    reserved = "reservedMemory=[{numaNode: 0, limits: {memory: 100Mi}}]"
+    text = explain(manifest, *mode, "--set", f"memoryManagerPolicy={policy}", "--set", reserved)
+    assert "[fractional-cpu]" in text
+    assert ("gets pinned memory" in text) == (policy == "Static")

@@ -37,13 +37,14 @@ def lint_manifest(
     scope: TopologyScope | None = None,
     *,
     removes_pod_quota: bool = True,
+    pins_memory: bool = False,
     prefix_paths: Callable[[Iterable[LintFinding]], Iterable[LintFinding]] = tuple,
 ) -> tuple[LintFinding, ...]:
     """Return the findings about the manifest's fields, and then those of `lint_pod`.
 
     prefix_paths: makes the paths of the latter relative to the workload that contains the pod.
     """
-    about_pod = lint_pod(desired.pod, gates, scope, removes_pod_quota=removes_pod_quota)
+    about_pod = lint_pod(desired.pod, gates, scope, removes_pod_quota=removes_pod_quota, pins_memory=pins_memory)
     return (*desired.findings, *prefix_paths(about_pod))
 
 

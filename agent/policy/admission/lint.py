@@ -71,18 +71,24 @@ _SEVERITY_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)
 
 
 def lint_pod(
-    pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None, *, removes_pod_quota: bool = True
+    pod: Pod,
+    gates: FeatureGates,
+    scope: TopologyScope | None = None,
+    *,
+    removes_pod_quota: bool = True,
+    pins_memory: bool = False,
 ) -> tuple[LintFinding, ...]:
     """Return the lint findings for a pod, most severe first.
 
     pod: the pod to lint, with API defaults applied.
     scope: the topology manager's scope. If None, both scopes are checked, and each message names its scope.
     removes_pod_quota: whether the node removes the CFS quota of a pod with exclusive CPUs.
+    pins_memory: whether the node is known to have the memory policy Static.
     """
     findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod), *_lint_cpu_tokens(pod)]
     findings += [*_lint_cpu_preferences(pod, gates), *lint_preemptibility(pod.labels)]
     if gates.pod_level_resources and pod.resources is not None:
-        findings += _lint_pod_level_resources(pod, gates, scope)
+        findings += _lint_pod_level_resources(pod, gates, scope, pins_memory=pins_memory)
         if removes_pod_quota and gates.disable_cpu_quota_with_exclusive_cpus and scope is not TopologyScope.POD:
             excess = find_limit_excess(pod, exclusive_requests(pod, gates).cpus)
             findings += lint_limit_excess(excess, "" if scope else "with topology manager scope container, ")
@@ -176,7 +182,7 @@ def _lint_fractional_cpu_requests(pod: Pod) -> Iterator[LintFinding]:
                 "fractional-cpu",
                 LintSeverity.WARNING if request.number > 1 else LintSeverity.NOTE,
                 f"{path}.resources.requests[{CPU}]",
-                f"{request} is not a whole number, so {_describe_container(container)} gets no exclusive CPUs and runs "
+                f"{request} is not a whole number, so {describe_container(container)} gets no exclusive CPUs and runs "
                 "in the shared pool, although the pod is Guaranteed",
                 f"request {in_words(CPU, request.value())} for an exclusive allocation",
             )
@@ -189,7 +195,7 @@ def _lint_unequal_requests_and_limits(pod: Pod) -> Iterator[LintFinding]:
                 "unequal-but-guaranteed",
                 LintSeverity.WARNING,
                 f"{path}.resources",
-                f"requests and limits of {_describe_container(container)} differ; the pod is Guaranteed only "
+                f"requests and limits of {describe_container(container)} differ; the pod is Guaranteed only "
                 "because its total requests happen to equal its total limits",
                 "make requests and limits equal in every container",
             )
@@ -201,7 +207,7 @@ def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
     if not wanting:
         yield from _lint_requests_without_limits(pod)
         return
-    names = ", ".join(map(_describe_container, wanting))
+    names = ", ".join(map(describe_container, wanting))
     lost = f"so the pod is not Guaranteed and no exclusive CPUs are allocated to {names}"
     for path, container in pod.spec_paths():
         for name in (CPU, MEMORY):
@@ -209,7 +215,7 @@ def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
                 each.get(name, ZERO) for each in (container.resources.requests, container.resources.limits)
             )
             if not limit:
-                where, why = f"limits[{name}]", f"{_describe_container(container)} has no {name} limit"
+                where, why = f"limits[{name}]", f"{describe_container(container)} has no {name} limit"
                 advice = (
                     f"set the limit equal to the request ({request})"
                     if request
@@ -218,7 +224,7 @@ def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
             elif request != limit:
                 where, why = (
                     f"requests[{name}]",
-                    f"{_describe_container(container)} requests {request} {name} with a limit of {limit}",
+                    f"{describe_container(container)} requests {request} {name} with a limit of {limit}",
                 )
                 advice = f"set the request equal to the limit ({limit})"
             else:
@@ -237,12 +243,13 @@ def _lint_requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
                 "requests-alone",
                 LintSeverity.NOTE,
                 f"{path}.resources.requests[{CPU}]",
-                f"{_describe_container(container)} has no cpu limit, so the pod is not Guaranteed and gets no exclusive CPUs",
+                f"{describe_container(container)} has no cpu limit, so the pod is not Guaranteed and gets no exclusive CPUs",
                 "for exclusive CPUs, set cpu and memory limits equal to the requests",
             )
 
 
-def _describe_container(container: Container) -> str:
+def describe_container(container: Container) -> str:
+    """Return a container's kind and name, such as "init container setup"."""
     kind = {
         ContainerKind.INIT: "init container",
         ContainerKind.SIDECAR: "restartable init container",
@@ -266,7 +273,9 @@ def _build_disabled_gate_finding() -> LintFinding:
     )
 
 
-def _lint_pod_level_resources(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> list[LintFinding]:
+def _lint_pod_level_resources(
+    pod: Pod, gates: FeatureGates, scope: TopologyScope | None, *, pins_memory: bool = False
+) -> list[LintFinding]:
     """Return the findings for a pod that sets `.spec.resources`. Assumes that PodLevelResources is enabled."""
     if pod.resources is None:
         return []
@@ -278,7 +287,7 @@ def _lint_pod_level_resources(pod: Pod, gates: FeatureGates, scope: TopologyScop
     asked = exclusive_requests(pod, replace(gates, pod_level_resource_managers=True))
     if not gates.pod_level_resource_managers:
         return list(_lint_disabled_pod_level_managers(asked))
-    findings = list(_lint_container_eligibility(pod))
+    findings = list(_lint_container_eligibility(pod, pins_memory=pins_memory))
     if scope is not TopologyScope.POD and asked.pod_cpus and not asked.cpus:
         findings.append(_build_pod_scope_finding(scope))
     if scope is not TopologyScope.CONTAINER:
@@ -363,17 +372,18 @@ def _lint_disabled_pod_level_managers(requests: ExclusiveRequests) -> Iterator[L
         )
 
 
-def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
+def _lint_container_eligibility(pod: Pod, *, pins_memory: bool) -> Iterator[LintFinding]:
     """Yield findings for containers that almost qualify for exclusive CPUs, and for sidecars in a shared pool."""
     for path, container in pod.spec_paths():
         if container_equivalent_guaranteed(container):
             request = container.resources.requests[CPU]
             if not exclusive_cpus(container):
+                outcome = "pinned memory, but no exclusive CPUs" if pins_memory else "no exclusive CPUs"
                 yield LintFinding(
                     "fractional-cpu",
                     LintSeverity.NOTE,
                     f"{path}.resources.requests[{CPU}]",
-                    f"{request} is not a whole number: {container.name} gets pinned memory, but no exclusive CPUs",
+                    f"{request} is not a whole number: {container.name} gets {outcome}",
                     f"request {in_words(CPU, request.value())} for an exclusive allocation",
                 )
         elif _appears_to_request_exclusive_cpus(container):

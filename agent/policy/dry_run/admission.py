@@ -425,8 +425,9 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: Template | Non
 
 def _lint_for_node(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
+    pins_memory = managers.memory is not None
     # the pod's limit is checked later, by the allocation instead of the spec
-    linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False)
+    linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False, pins_memory=pins_memory)
     findings = [finding for finding in linted if finding.rule != NEEDS_POD_SCOPE]
     notes: list[str] = [
         # the other findings are followed by a rejection's hint, or by the fix for a missing exclusive CPU

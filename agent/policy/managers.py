@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from itertools import combinations
 from typing import Literal
 
 from agent.errors import BadInputError
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, node_mask
 from agent.model.machine import Machine
 from agent.model.problems import Problem, advise
 from agent.model.state import PolicyInForce
@@ -24,7 +25,9 @@ from agent.policy.feature_gates import FeatureGateError, FeatureGates
 from agent.policy.go_text import print_bytes, print_map, quote
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.static import MemoryManager
+from agent.policy.topologymanager.distances import numa_distances
 from agent.policy.topologymanager.options import (
+    PREFER_CLOSEST,
     TopologyOptionError,
     TopologyPolicy,
     TopologyPolicyName,
@@ -273,6 +276,27 @@ def why_nothing_is_pinned(managers: Managers) -> str:
     if not managers.cpu.allocatable:
         return f"all {len(managers.machine.topology.all)} CPUs are reserved: no container gets exclusive CPUs"
     return ""
+
+
+def suggest_closest_numa_nodes(managers: Managers) -> str:
+    """Return the suggestion to set prefer-closest-numa-nodes; "" if it would change nothing, or has been set either way."""
+    machine, options = managers.machine, managers.config.topology_options
+    can_span = managers.topology.name in (TopologyPolicyName.BEST_EFFORT, TopologyPolicyName.RESTRICTED)
+    if not can_span or PREFER_CLOSEST in options or (managers.cpu is None and managers.memory is None):
+        return ""
+    nodes, sockets = machine.topology.numa_masks, machine.topology.socket_masks
+    most_nodes = max(sum(1 for cpus in nodes.values() if cpus & socket) for socket in sockets.values())
+    if most_nodes < 2 or not all(map(machine.distances.get, machine.numa_nodes)):
+        return ""
+    distances = numa_distances(machine.numa_mask, machine.distances)
+    if len({distances.total(node_mask(pair)) for pair in combinations(nodes, 2)}) < 2:
+        return ""
+    # The map replaces one that is inherited from the kubelet config, so the other options are repeated.
+    entries = ", ".join(f"{name}: {quote(value)}" for name, value in {**options, PREFER_CLOSEST: "true"}.items())
+    return (
+        f"a socket has {most_nodes} NUMA nodes, and a new pod that needs several gets the lowest IDs, however far apart "
+        f"they are; to prefer the closest, set `topologyManagerPolicyOptions: {{{entries}}}` in pinfold's configuration"
+    )
 
 
 def isolcpus_warning(managers: Managers) -> Problem | Literal[""]:

@@ -1,0 +1,84 @@
+"""`pinfold config check` suggests prefer-closest-numa-nodes where that option helps."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from agent.model.cpuset import CPUSet
+from agent.policy.cpumanager.static import numa_nodes_of
+from agent.policy.managers import ManagerConfig, start, suggest_closest_numa_nodes
+from tests.commands.explaining import run  # noqa: F401 - a fixture
+from tests.node.machine.sysfs_machines import FIXTURES
+from tests.policy.cpu_machines import regular
+from tests.support.nodes import admitted, machine, named
+from tests.support.pods import guaranteed
+
+OPTION = "prefer-closest-numa-nodes"
+NEAR = {0: (10, 12, 32, 32), 1: (12, 10, 32, 32), 2: (32, 32, 10, 12), 3: (32, 32, 12, 10)}
+CLUSTERED = machine(regular(16, sockets=2, numa=4), distances=NEAR)
+CONFIG = ManagerConfig(cpu_policy="static", reserved_cpus=CPUSet.parse("0"), topology_policy="best-effort")
+
+
+def read_setting(text):
+    return yaml.safe_load(re.search(r"`(topologyManagerPolicyOptions: .*)`", text)[1])
+
+
+@pytest.mark.parametrize("policy", ["best-effort", "restricted"])
+def test_following_the_suggestion_keeps_a_new_pod_in_one_socket(policy):
+    def place(config):
+        grants = admitted(start(CLUSTERED, config), named("web", guaranteed("3")), named("db", guaranteed("8")))
+        return numa_nodes_of(CLUSTERED.topology, grants.cpu.held_by("db"))
+
+    config = replace(CONFIG, topology_policy=policy, topology_options={"max-allowable-numa-nodes": "8"})
+    (options,) = read_setting(suggest_closest_numa_nodes(start(CLUSTERED, config))).values()
+    assert options == {**config.topology_options, OPTION: "true"}
+    assert (place(config), place(replace(config, topology_options=options))) == (0b0110, 0b1100)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"topology_policy": "none"},
+        {"topology_policy": "single-numa-node"},
+        {"topology_options": {OPTION: "true"}},
+        {"topology_options": {OPTION: "false"}},
+        {"cpu_policy": "none"},
+    ],
+    ids=str,
+)
+def test_option_is_not_suggested_if_it_is_set_or_no_pod_spans_nodes(changes):
+    assert not suggest_closest_numa_nodes(start(CLUSTERED, replace(CONFIG, **changes)))
+
+
+@pytest.mark.parametrize(
+    "hardware",
+    [
+        pytest.param(replace(CLUSTERED, distances={}), id="no distances"),
+        pytest.param(replace(CLUSTERED, distances={**NEAR, 3: ()}), id="one node without distances"),
+        pytest.param(machine(CLUSTERED.topology), id="equal distances"),
+        pytest.param(machine(regular(16, sockets=4, numa=4), distances=NEAR), id="one node in each socket"),
+        pytest.param(machine(regular(16, numa=2)), id="only one pair"),
+        pytest.param(
+            replace(CLUSTERED, topology=regular(16, numa=2)), id="only nodes without CPUs are at other distances"
+        ),
+    ],
+)
+def test_option_is_not_suggested_on_a_machine_where_it_cannot_help(hardware):
+    assert not suggest_closest_numa_nodes(start(hardware, CONFIG))
+
+
+def test_suggestion_is_a_note_that_ends_when_it_is_followed(run, tmp_path):  # noqa: F811
+    root = FIXTURES / "arm64-l3-per-node"
+    config = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0", "topologyManagerPolicy": "best-effort"}
+
+    def check(values):
+        (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
+        status, out, err = run("config", "check", "--config", tmp_path / "config.yaml", "--sysroot", root)
+        assert (status, err) == (0, "")
+        return out
+
+    assert OPTION not in check(config | read_setting(check(config)))

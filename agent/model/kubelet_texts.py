@@ -151,7 +151,7 @@ _SENTENCES: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
     ),
     (
         r"\[memorymanager\] preferred hint violates NUMA node allocation",
-        "the memory needs NUMA nodes that other pinned memory uses in a different group",
+        "the memory needs a NUMA node that already serves a different memory group",
     ),
     (r"\[memorymanager\] ", ""),
     (

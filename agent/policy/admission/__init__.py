@@ -40,5 +40,5 @@ Other files: placements.py derives each container's CPUs and memory nodes from t
 numbers behind a decision, advice.py suggests how to get a rejected pod admitted, sharing.py explains why a container has
 no exclusive CPUs, and lint.py and metadata_lint.py find mistakes in a pod manifest without a machine.
 device_preferences.py has the advice for pods with both devices and CPU preferences. referral.py has the hints of the
-reconcile loop, which searches for no advice.
+reconcile loop, which searches for no advice. own_memory.py finds a container whose memory is in the way of its own pod.
 """

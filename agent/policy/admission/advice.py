@@ -23,14 +23,17 @@ from agent.policy.admission.explain import (
     pods_in_the_way,
     with_next_cpu_count,
 )
+from agent.policy.admission.own_memory import describe_own_conflict
 from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.admission.referral import depends_on_size, hint_without_size, name_devices
+from agent.policy.allocation.misalignment import OR_POD_SCOPE
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import ResizeReservation, fresh, hold_back, holds, without_reserved
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, in_words, pod_requests_as_integers
+from agent.policy.preferences import count_exclusive_cpus
 from agent.policy.refusal import TopologyAffinityError
 from agent.policy.room import (
     describe_reservations,
@@ -38,7 +41,7 @@ from agent.policy.room import (
     pods_affecting_reservations,
     waiting_target,
 )
-from agent.policy.topologymanager.options import TopologyPolicyName
+from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
 LESS_STRICT = {  # topology policy -> less strict policies
     TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
@@ -46,6 +49,7 @@ LESS_STRICT = {  # topology policy -> less strict policies
 }
 _MAX_NEIGHBORS = 16  # with more pinned pods, only `explain` searches for those that are in the way
 _NEVER_FITS = "the pod would not fit on this node even without other pods"
+_POD_SCOPE = "set topologyManagerScope: pod (which applies to all new pods of the node)"
 
 
 @dataclass(eq=False)
@@ -86,6 +90,13 @@ class AdmissionTrials:
         """Return whether the unchanged pod is admitted with other managers, or in another state."""
         return admit_pod(managers, self.node, state, self.pod, devices=self.devices, amounts=self.amounts).admitted
 
+    def fits_in_pod_scope(self) -> bool:
+        """Return whether `topologyManagerScope: pod` alone gets the pod admitted, with all its exclusive CPUs."""
+        managers = replace(self.managers, topology=replace(self.managers.topology, scope=TopologyScope.POD))
+        if count_exclusive_cpus(managers, self.pod) < count_exclusive_cpus(self.managers, self.pod):
+            return False
+        return replace(self, managers=managers).admit(self.state.grants, self.pod).admitted
+
 
 def advised(
     managers: Managers,
@@ -107,9 +118,11 @@ def advised(
     """
     if refused.admitted:
         return refused
+    trials = AdmissionTrials(managers, node, state, pod, hugepages, devices, amounts or PodAmounts())
     if depends_on_size(refused):
-        trials = AdmissionTrials(managers, node, state, pod, hugepages, devices, amounts or PodAmounts())
         refused = _with_capacity_advice(trials, _without_reserved_amounts(trials, refused))
+    elif OR_POD_SCOPE in refused.hint and not trials.fits_in_pod_scope():
+        refused = replace(refused, hint=refused.hint.replace(OR_POD_SCOPE, ""))
 
     def admit(trial_pod: Pod, trial_devices: PodDevices | None) -> AdmissionResult:
         return admit_pod(managers, node, state, trial_pod, devices=trial_devices, amounts=amounts)
@@ -140,18 +153,33 @@ def _with_capacity_advice(trials: AdmissionTrials, rejected: AdmissionResult) ->
     if named is not rejected:
         return named
     smaller = find_smaller_request(managers, state.grants, pod, trials.admit)
-    ways = [_advise_on_size(trials, rejected, smaller)]
+    fits_alone = trials.fits(managers, replace(state, grants=fresh(managers), pods={}))
+    conflict = _name_own_container(trials, rejected, fits_alone=fits_alone)
+    ways = [_POD_SCOPE] if conflict and trials.fits_in_pod_scope() else []
+    ways.append(_advise_on_size(trials, rejected, smaller))
     if rejected.held_by and trials.fits(managers, _drop_deferred_resizes(state, trials.amounts)):
         ways.append("withdraw the deferred resize")
-    fits_alone = trials.fits(managers, replace(state, grants=fresh(managers), pods={}))
     if fits_alone:
         # Even a tiny pod keeps memory from spanning NUMA nodes, and the free amounts do not show that.
         may_lack_memory = managers.memory is not None and (smaller is None or smaller.resource != "cpu")
         neighbors = _name_pods_in_the_way(trials) if may_lack_memory else ""
         ways.append(f"it would fit without {neighbors}" if neighbors else "wait for other pods to terminate")
     ways.append(_advise_on_policy(trials, rejected))
-    parts = (hint_without_size(rejected), ", or ".join(filter(None, ways)), "" if fits_alone else _NEVER_FITS)
+    remedies = ", or ".join(filter(None, ways))
+    parts = (conflict, hint_without_size(rejected), remedies, "" if fits_alone else _NEVER_FITS)
     return replace(rejected, hint="; ".join(filter(None, parts)))
+
+
+def _name_own_container(trials: AdmissionTrials, rejected: AdmissionResult, *, fits_alone: bool) -> str:
+    """Name the pod's container whose memory is in the way of a later one; "" if none is."""
+    managers, pod = trials.managers, trials.pod
+    if rejected.failed_manager != MEMORY and rejected.reason != TopologyAffinityError.reason:
+        return ""
+    conflict = describe_own_conflict(managers, trials.state.grants, pod, trials.devices)
+    if conflict or fits_alone:
+        return conflict
+    conflict = describe_own_conflict(managers, fresh(managers), pod, trials.devices)
+    return conflict and f"on an empty node, {conflict}"
 
 
 def _advise_on_size(trials: AdmissionTrials, rejected: AdmissionResult, smaller: Nearest | None) -> str:

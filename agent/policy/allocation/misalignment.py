@@ -20,6 +20,9 @@ from agent.policy.topologymanager.merge import Considered, Merged, deciding
 from agent.policy.topologymanager.options import TopologyPolicyName
 
 _LISTED_NODES = 8  # the maximum number of NUMA nodes in a rejection message; `explain` lists every node
+OR_POD_SCOPE = (
+    ", or set topologyManagerScope: pod"  # a part of a hint, which the advice removes if a trial fails with it
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +121,7 @@ def _describe_tie_to_init_containers(blocking_resources: Sequence[Considered], s
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
             f"later containers reuse the CPUs of init container {', '.join(situation.anchors)}, so they must use NUMA node "
-            f"{format_list(cpu.required)}: request fewer CPUs for them, or set topologyManagerScope: pod; "
+            f"{format_list(cpu.required)}: request fewer CPUs for them{OR_POD_SCOPE}; "
             "alternatively, make the init container's CPU request fractional, or larger than that NUMA node can provide"
         )
     return ""

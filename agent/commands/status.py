@@ -381,6 +381,8 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
             yield f"{name} " + toned("preferences not met", Tone.WARNING) + f": {unmet}"
         if pod.get("resizeHint"):
             yield f"  hint: {pod['resizeHint']}"
+        if split := pod.get("splitInMemoryGroup"):
+            yield f"{name} is split in a memory group: {split}"
         if lowered := pod.get("loweredQuotas"):
             yield f"{name} has lowered CPU quotas, to share the pod's limit: {lowered}"
         if reservation := pod.get("reservation"):

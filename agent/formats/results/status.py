@@ -35,6 +35,7 @@ from agent.policy.cgroups.verification import (
     format_container_reasons,
 )
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
+from agent.policy.dry_run.memory_groups import describe_running_split
 from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
@@ -97,6 +98,8 @@ def encode_status(
             entry["resizeHint"] = resize_hints[uid]
         if advice := describe_unpinned_memory(managers, state.pods[uid], state.grants):
             entry["memoryNotPinned"] = advice
+        if not released and (split := describe_running_split(managers, state, state.pods[uid], devices)):
+            entry["splitInMemoryGroup"] = split
         if lowered_limits and uid in lowered_limits:
             exclusive = state.grants.cpu.entries[uid]
             entry["loweredQuotas"] = describe_lowered_limits(state.pods[uid].pod, exclusive, lowered_limits[uid])

@@ -23,6 +23,7 @@ from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import describe_unpinned_memory, find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.dry_run.memory_groups import describe_running_split, describe_split
 from agent.policy.dry_run.queue_finding import QueueFinding, QueuePreview
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.dry_run.replicas import ReplicaFit, count_replicas
@@ -177,6 +178,7 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     if node.queues is not None and not admitted_by_kubelet(here.source):
         queue = node.queues.check_edit(node.state, here, desired)
     notes += [*preview.notes, *queue.notes(), *_collect_pod_warnings(managers, pod)]
+    notes += _note_memory_group(describe_running_split(managers, preview.state, record, node.devices))
     return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
 
 
@@ -276,6 +278,9 @@ def _try_new_pod(
     notes += format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
     notes += _warn_about_memory_without_cpus(managers, verdict.grants, pod)
+    if verdict.admitted:
+        after = replace(state, grants=verdict.grants)
+        notes += _note_memory_group(describe_split(managers, after, PodRecord(pod), held_devices))
     may_have_local_devices = node.unchecked_devices or (held_devices is not None and held_devices.containers)
     if may_have_local_devices and verdict.admitted and not predicted.misaligned:  # otherwise it has the remedy already
         notes += _warn_about_device_preferences(managers, pod, template)
@@ -310,6 +315,10 @@ def _warn_about_memory_without_cpus(managers: Managers, grants: Grants, pod: Pod
         "request less memory, or reserve all of that node in reservedMemory"
     )
     return [warning]
+
+
+def _note_memory_group(split: str) -> list[str]:
+    return [f"split in a memory group: {split}"] if split else []
 
 
 def _warn_about_device_preferences(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
@@ -357,6 +366,7 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
     if advice := describe_unpinned_memory(managers, record, state.grants):
         notes.append(f"memory not pinned: {advice}")
     notes += _warn_about_memory_without_cpus(managers, state.grants, pod)
+    notes += _note_memory_group(describe_running_split(managers, state, record, devices))
     if record.degraded is not None:
         notes.insert(0, f"degraded ({record.degraded.reason}): {record.degraded.message}")
     return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)

@@ -13,8 +13,9 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 import pytest
@@ -24,11 +25,15 @@ from tests.systemd.cache import REPOSITORY, cache_directory
 
 VARIABLE = "PINFOLD_ROTATION"
 BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
-GROUPS = ("1", "2", "3", "4", "5", "6")
+GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
-# A run may take 75 minutes. Its group takes up to 50, and a new machine needs 5 more for packages and images.
-EXTRA_MINUTES = 20
-SLOWEST_GROUPS = ("2", "3")  # their virtual machines alone take about 40 minutes, which leaves no time for other checks
+LIMIT_MINUTES = 55  # for a full run on two cores of a 2 GHz Xeon without KVM
+
+# The minutes of a run without checks, on that machine. They are fitted so that no measured run exceeds its estimate.
+CLUSTER_MINUTES = 22  # until the stage `cluster` ends, which follows `root`
+VM_MINUTES = 15  # until the stage `vm:kubelet` ends, which follows `lint`
+TEST_MINUTES = 32  # the stages `test`, `wheel`, `slow` and `tools`, one after another
+TEST_MINUTES_AFTER_VM = 22  # what remains of those after the last virtual machine, which leaves them only one core
 
 
 class RotationError(Exception):
@@ -73,24 +78,38 @@ def is_selected(config: pytest.Config, name: str) -> bool:
     return name in selected_checks(config)
 
 
+def estimate_minutes(names: Collection[str]) -> int:
+    """Return an upper estimate of a full run with these checks.
+
+    `.ci/run` gives one core to the cluster, and the other to the virtual machines. The other tests get the first core that
+    becomes free. So a check is free if it lengthens a sequence of stages that ends early enough.
+    """
+    added: Counter[str] = Counter()
+    for name in names:
+        added[CHECKS[name].stage.partition(":")[0]] += CHECKS[name].minutes
+    cluster = CLUSTER_MINUTES + added["root"] + added["cluster"]
+    machines = VM_MINUTES + added["vm"]
+    tests = max(min(cluster, machines) + TEST_MINUTES, machines + TEST_MINUTES_AFTER_VM) + added["tools"]
+    return max(cluster, tests)
+
+
 def add_checks(value: str, reasons: Mapping[str, str]) -> tuple[str, list[str]]:
-    """Add checks to a value of PINFOLD_ROTATION for at most EXTRA_MINUTES, and return it with a line about each check.
+    """Add checks to a value of PINFOLD_ROTATION within LIMIT_MINUTES, and return it with a line about each check.
 
     reasons: why each check should run, beginning with the most urgent one.
     """
     lines = []
-    minutes_left = 0 if first_group(value) in SLOWEST_GROUPS else EXTRA_MINUTES
     for name, reason in reasons.items():
         if name in parse(value):
             continue
         minutes = CHECKS[name].minutes
-        if name not in parse(f"{value},{name}"):
+        extended = parse(f"{value},{name}")
+        if name not in extended:
             lines.append(f"rotation: postponed {name}, which this platform cannot run, although {reason}")
-        elif minutes > minutes_left:
+        elif estimate_minutes(extended) > LIMIT_MINUTES:
             lines.append(f"rotation: postponed {name} ({minutes} min) for lack of time, although {reason}")
         else:
             value += f",{name}"
-            minutes_left -= minutes
             lines.append(f"rotation: also {name} ({minutes} min), because {reason}")
     return value, lines
 
@@ -136,7 +155,8 @@ class Rotation:
         label = "group " if value in GROUPS else ""
         heading = f"rotation: {label}{value} ({', '.join(sorted(names)) or 'no check'}); {VARIABLE} selects another"
         value, lines = add_checks(value, self._find_due_checks())
-        return value, [heading, *lines]
+        estimate = f"rotation: a full run takes up to {estimate_minutes(parse(value))} min on two cores of a 2 GHz Xeon"
+        return value, [heading, *lines, estimate]
 
     def _find_due_checks(self) -> dict[str, str]:
         """Return the postponed checks, and then those of changed files, each with its reason."""
@@ -206,9 +226,10 @@ class Rotation:
     def _read_record(self) -> Record | None:
         try:
             record = Record(**json.loads(self._record.read_text()))
+            known = [group for group in record.groups if group in GROUPS]
         except (FileNotFoundError, ValueError, TypeError):
             return None
-        return record if sorted(record.groups) == list(GROUPS) else None
+        return replace(record, groups=[group for group in GROUPS if group not in known] + known)  # new groups are due
 
     def _commit(self, revision: str) -> str | None:
         try:

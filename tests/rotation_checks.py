@@ -34,18 +34,28 @@ DEVICE_PLUGIN = (
     "tests/e2e/device_outages.py",
     "tests/e2e/test_devices.py",
 )
+# A group has mostly cluster checks or only virtual machines, because both at once delay the other stages (`estimate_minutes`).
 # Most of the stage `vm:kubelet` always runs. The check of that name adds steps to it.
 CHECKS = {
+    "chart-partition": Check(
+        "1", 6, "cluster", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")
+    ),
+    "chart-rollback": Check(
+        "1",
+        7,
+        "cluster",
+        (
+            "agent/formats/stored/state.py",
+            "charts/pinfold/templates/daemonset.yaml",
+            "charts/pinfold/values.yaml",
+            "docs/guides/upgrade.md",
+            "tests/e2e/releases.py",
+            "tests/e2e/test_lifecycle.py",
+        ),
+    ),
     "device-upgrade": Check(
         "1", 14, "cluster", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py"), runs_on_oldest=False
     ),
-    "image": Check(
-        "1",
-        2,
-        "tools",
-        ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py"),
-    ),
-    "pythons": Check("1", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
     "unpinned-restart": Check(
         "1",
         3,
@@ -76,30 +86,6 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
-    "chart-rollback": Check(
-        "2",
-        7,
-        "cluster",
-        (
-            "agent/formats/stored/state.py",
-            "charts/pinfold/templates/daemonset.yaml",
-            "charts/pinfold/values.yaml",
-            "docs/guides/upgrade.md",
-            "tests/e2e/releases.py",
-            "tests/e2e/test_lifecycle.py",
-        ),
-    ),
-    "overload": Check(
-        "2",
-        2,
-        "cluster",
-        (
-            "agent/daemon/enforce/gate.py",
-            "agent/daemon/enforce/start_",
-            "agent/process/own_",
-            "tests/e2e/test_workloads.py",
-        ),
-    ),
     "real-pages": Check(
         "2",
         10,
@@ -118,33 +104,16 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
-    "vm:node": Check(
-        "2",
-        10,
-        "vm:node",
-        (
-            "agent/commands/host_services.py",
-            "agent/daemon/decide/target.py",
-            "agent/daemon/enforce/enforcement.py",
-            "agent/daemon/enforce/inheritance.py",
-            "agent/daemon/enforce/last_pass.py",
-            "agent/daemon/enforce/own_cgroups.py",
-            "agent/daemon/enforce/reader.py",
-            "agent/daemon/enforce/scope.py",
-            "agent/daemon/enforce/verdicts.py",
-            "agent/node/cgroups/",
-            "agent/node/host_services.py",
-            "agent/node/service_manager.py",
-            "systemd/",
-            "tests/node_vm/inside.py",
-            "tests/node_vm/test_node.py",
-        ),
-    ),
-    "slices": Check(
+    "overload": Check(
         "3",
-        4,
-        "vm:kubelet",
-        ("agent/daemon/enforce/loaded_cpusets.py", "agent/node/cgroups/drop_ins.py", "tests/node_vm/inside_slices.py"),
+        2,
+        "cluster",
+        (
+            "agent/daemon/enforce/gate.py",
+            "agent/daemon/enforce/start_",
+            "agent/process/own_",
+            "tests/e2e/test_workloads.py",
+        ),
     ),
     "release": Check(
         "3",
@@ -152,61 +121,15 @@ CHECKS = {
         "cluster",
         ("release/sbom.py", "release/targets.mk", "tests/e2e/smoke.py", "tests/e2e/test_release.py"),
     ),
+    "root-benchmarks": Check("3", 2, "root", ("benchmarks/", "tests/benchmarks/")),
+    "slices": Check(
+        "3",
+        4,
+        "vm:kubelet",
+        ("agent/daemon/enforce/loaded_cpusets.py", "agent/node/cgroups/drop_ins.py", "tests/node_vm/inside_slices.py"),
+    ),
     "stalled-watch": Check(
         "3", 3, "cluster", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
-    ),
-    "vm:isolcpus": Check(
-        "3",
-        13,
-        "vm:isolcpus",
-        (
-            "agent/commands/uninstall.py",
-            "agent/installation/",
-            "agent/node/evicted_services.py",
-            "debian/",
-            "docs/guides/install.md",
-            "docs/guides/upgrade.md",
-            "hatch_build.py",
-            "release/deb",
-            "tests/node_vm/inside_host_twin.py",
-            "tests/node_vm/inside_isolcpus.py",
-            "tests/node_vm/inside_package.py",
-            "tests/node_vm/test_isolcpus.py",
-            "tests/twin/host.py",
-        ),
-    ),
-    "chart-policies": Check(
-        "4",
-        6,
-        "cluster",
-        (
-            *CLEANUP,
-            "charts/pinfold/templates/_admission.tpl",
-            "charts/pinfold/templates/admission.yaml",
-            "tests/chart/namespace_policies.py",
-            "tests/e2e/test_chart.py",
-            "tests/e2e/test_dedicated_pools.py",
-        ),
-    ),
-    "combined-rounds": Check(
-        "4",
-        5,
-        "cluster",
-        ("agent/policy/resize/", "tests/e2e/expected_totals.py", "tests/e2e/test_combined.py"),
-        runs_on_oldest=False,
-    ),
-    "ipv6": Check(
-        "4",
-        2,
-        "cluster",
-        (
-            "agent/kube/client.py",
-            "agent/serve/connections.py",
-            "agent/serve/http.py",
-            "charts/pinfold/templates/_accountant.tpl",
-            "charts/pinfold/templates/queues",
-            "tests/e2e/test_chart_accountant.py",
-        ),
     ),
     "vm:interference": Check(
         "4",
@@ -326,7 +249,6 @@ CHECKS = {
             "tests/e2e/test_late_api_server.py",
         ),
     ),
-    "root-benchmarks": Check("5", 2, "root", ("benchmarks/", "tests/benchmarks/")),
     "settings": Check(
         "5",
         2,
@@ -355,8 +277,25 @@ CHECKS = {
     "twin-shapes": Check(
         "5", 4, "cluster", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")
     ),
-    "chart-partition": Check(
-        "6", 6, "cluster", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")
+    "chart-policies": Check(
+        "6",
+        6,
+        "cluster",
+        (
+            *CLEANUP,
+            "charts/pinfold/templates/_admission.tpl",
+            "charts/pinfold/templates/admission.yaml",
+            "tests/chart/namespace_policies.py",
+            "tests/e2e/test_chart.py",
+            "tests/e2e/test_dedicated_pools.py",
+        ),
+    ),
+    "combined-rounds": Check(
+        "6",
+        5,
+        "cluster",
+        ("agent/policy/resize/", "tests/e2e/expected_totals.py", "tests/e2e/test_combined.py"),
+        runs_on_oldest=False,
     ),
     "device-outages": Check("6", 7, "cluster", DEVICE_PLUGIN, runs_on_oldest=False),
     "devices": Check(
@@ -372,8 +311,48 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
-    "vm:isolation": Check(
+    "image": Check(
         "6",
+        2,
+        "tools",
+        ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py"),
+    ),
+    "ipv6": Check(
+        "6",
+        2,
+        "cluster",
+        (
+            "agent/kube/client.py",
+            "agent/serve/connections.py",
+            "agent/serve/http.py",
+            "charts/pinfold/templates/_accountant.tpl",
+            "charts/pinfold/templates/queues",
+            "tests/e2e/test_chart_accountant.py",
+        ),
+    ),
+    "pythons": Check("6", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "vm:isolcpus": Check(
+        "7",
+        17,
+        "vm:isolcpus",
+        (
+            "agent/commands/uninstall.py",
+            "agent/installation/",
+            "agent/node/evicted_services.py",
+            "debian/",
+            "docs/guides/install.md",
+            "docs/guides/upgrade.md",
+            "hatch_build.py",
+            "release/deb",
+            "tests/node_vm/inside_host_twin.py",
+            "tests/node_vm/inside_isolcpus.py",
+            "tests/node_vm/inside_package.py",
+            "tests/node_vm/test_isolcpus.py",
+            "tests/twin/host.py",
+        ),
+    ),
+    "vm:isolation": Check(
+        "8",
         8,
         "vm:isolation",
         (
@@ -385,6 +364,28 @@ CHECKS = {
             "agent/policy/host_units/confinement.py",
             "tests/node_vm/inside_isolation.py",
             "tests/node_vm/test_isolation.py",
+        ),
+    ),
+    "vm:node": Check(
+        "8",
+        10,
+        "vm:node",
+        (
+            "agent/commands/host_services.py",
+            "agent/daemon/decide/target.py",
+            "agent/daemon/enforce/enforcement.py",
+            "agent/daemon/enforce/inheritance.py",
+            "agent/daemon/enforce/last_pass.py",
+            "agent/daemon/enforce/own_cgroups.py",
+            "agent/daemon/enforce/reader.py",
+            "agent/daemon/enforce/scope.py",
+            "agent/daemon/enforce/verdicts.py",
+            "agent/node/cgroups/",
+            "agent/node/host_services.py",
+            "agent/node/service_manager.py",
+            "systemd/",
+            "tests/node_vm/inside.py",
+            "tests/node_vm/test_node.py",
         ),
     ),
 }

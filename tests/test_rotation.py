@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -11,14 +12,17 @@ import sys
 
 import pytest
 
+from tests.e2e.packages import PLATFORMS
 from tests.rotation import (
     BASE_VARIABLE,
-    EXTRA_MINUTES,
     GROUPS,
-    SLOWEST_GROUPS,
+    LIMIT_MINUTES,
+    OLDEST_GROUP,
     VARIABLE,
     Rotation,
     RotationError,
+    add_checks,
+    estimate_minutes,
     first_group,
     parse,
 )
@@ -156,11 +160,17 @@ def test_base_is_the_requested_commit_or_the_parent_without_a_usable_record(chec
         checkout.record.parent.mkdir()
         checkout.record.write_text(record)
     assert parse(checkout.select(**{VARIABLE: "none"})[0]) == {"image"}
-    assert parse(checkout.select(**{VARIABLE: "none", BASE_VARIABLE: base})[0]) == {"image", "vm:node"}
+    assert list_due(checkout, **{BASE_VARIABLE: base}) == {"image", "vm:node"}
 
 
 def list_postponed(lines):
     return re.findall(r"^rotation: postponed ([^ ,]+)", "\n".join(lines), re.M)
+
+
+def list_due(checkout, **environment):
+    """Return the checks that a run without a group runs or postpones."""
+    value, lines = checkout.select(**{VARIABLE: "none"}, **environment)
+    return {*parse(value), *list_postponed(lines)}
 
 
 def test_unknown_base_makes_every_check_due(checkout):
@@ -168,35 +178,80 @@ def test_unknown_base_makes_every_check_due(checkout):
     assert sorted([*parse(value), *list_postponed(lines)]) == sorted(CHECKS)
 
 
-def test_every_check_fits_the_extra_time():
-    assert [name for name, check in CHECKS.items() if check.minutes > EXTRA_MINUTES] == []
+@pytest.mark.parametrize("group", GROUPS)
+def test_every_group_ends_within_the_limit(group):
+    assert estimate_minutes(parse(group)) <= LIMIT_MINUTES
+
+
+@pytest.mark.parametrize(
+    ("checks", "measured_minutes"),
+    [
+        ("chart-rollback overload real-pages vm:node", 60),
+        ("release slices stalled-watch vm:isolcpus", 65),
+        (
+            "chart kubectl-plugin manifests migration nspawn queues reboots root-benchmarks settings several-nodes twin-shapes",
+            53,
+        ),
+        (
+            "chart chart-policies combined-rounds ipv6 migration several-nodes vm:interference vm:kubelet vm:services",
+            54,
+        ),
+    ],
+)
+def test_estimate_covers_the_measured_runs(checks, measured_minutes):
+    assert estimate_minutes(parse(checks)) >= measured_minutes
+
+
+def test_every_check_can_run_on_the_platform_of_its_group_and_is_in_the_estimate():
+    assert tuple(PLATFORMS) == GROUPS
+    assert [name for name, check in CHECKS.items() if check.group == OLDEST_GROUP and not check.runs_on_oldest] == []
+    assert {check.stage.partition(":")[0] for check in CHECKS.values()} == {"root", "cluster", "vm", "tools"}
+
+
+@pytest.mark.parametrize(
+    ("value", "due", "expected"),
+    [
+        pytest.param("real-pages", "chart vm:kubelet", "real-pages,vm:kubelet", id="beside a virtual machine"),
+        pytest.param("devices", "real-pages chart", "devices,chart", id="beside the cluster"),
+        pytest.param("none", "devices device-upgrade release", "none,devices,device-upgrade", id="most urgent first"),
+        pytest.param("1,2", "ipv6", "1,2", id="none beyond a long selection"),
+    ],
+)
+def test_check_is_added_if_its_stage_has_time_left(value, due, expected):
+    assert add_checks(value, dict.fromkeys(due.split(), "it is due"))[0] == expected
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_changes_never_exceed_the_extra_time_and_postponed_checks_come_first(checkout, seed):
-    chance, waiting, runs_with_backlog = random.Random(seed), [], 0
-    for _ in range(8):
+def test_changes_never_exceed_the_limit_and_postponed_checks_come_first_and_wait_for_one_rotation(checkout, seed):
+    chance = random.Random(seed)
+    waited: dict[str, int] = {}
+    for _ in range(len(GROUPS) + 2):
         changed = chance.sample(sorted(CHECKS), chance.choice([0, 2, 15]))
         for name in changed:
             checkout.edit(CHECKS[name].covers[-1] + "x")
         checkout.commit("README.md")
         value, lines = checkout.select()
-        group, *extra = value.split(",")
-        assert sum(CHECKS[name].minutes for name in extra) <= EXTRA_MINUTES
-        assert {*waiting, *changed} <= {*parse(value), *list_postponed(lines)}
-        if group in SLOWEST_GROUPS:
-            assert extra == []
-        elif backlog := [name for name in waiting if name in parse(f"{group},all") - parse(group)]:
-            assert extra[0] == backlog[0]
-            runs_with_backlog += 1
-        waiting = list_postponed(lines)
+        assert estimate_minutes(parse(value)) <= LIMIT_MINUTES
+        assert {*waited, *changed} <= {*parse(value), *list_postponed(lines)}
+        backlog = [name for name in waited if name not in parse(first_group(value))]
+        assert re.findall(r"^rotation: (?:also|postponed) ([^ ,]+)", "\n".join(lines), re.M)[: len(backlog)] == backlog
+        waited = {name: waited.get(name, 0) + 1 for name in list_postponed(lines)}
+        assert max(waited.values(), default=0) < len(GROUPS)
         checkout.run()
-    assert runs_with_backlog
+
+
+def test_record_from_before_a_new_group_keeps_its_order_and_its_postponed_checks(checkout):
+    *known, new = GROUPS
+    checkout.record.parent.mkdir()
+    checkout.record.write_text(json.dumps({"commit": "HEAD", "groups": known[::-1], "postponed": ["ipv6"]}))
+    assert list_due(checkout) == {"ipv6"}
+    assert parse(new) <= checkout.run()
+    assert first_group(checkout.select()[0]) == known[-1]
 
 
 def test_change_of_the_resize_rules_selects_the_resizes_with_real_memory(checkout):
     checkout.commit("agent/policy/resize/pinned.py")
-    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"real-pages", "combined-rounds"}
+    assert list_due(checkout) == {"real-pages", "combined-rounds"}
 
 
 @pytest.mark.parametrize(("value", "group"), [("2,ipv6", "2"), ("ipv6,4,1", "4"), ("all", "1"), ("", "1")])
@@ -209,14 +264,16 @@ def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
     checkout.commit("tests/e2e/device_twins.py")
     value, lines = checkout.select(PINFOLD_ROTATION="3")
     assert value == "3"
-    assert "postponed devices, which this platform cannot run, although tests/e2e/device_twins.py" in lines[-1]
+    assert "postponed devices, which this platform cannot run, although tests/e2e/device_twins.py" in lines[1]
     checkout.run(PINFOLD_ROTATION="3")
     assert checkout.run(PINFOLD_ROTATION="none") == {"devices"}
     assert checkout.run(PINFOLD_ROTATION="none") == set()
 
 
 def test_misspelled_group_is_rejected():
-    with pytest.raises(RotationError, match="no such group or check: 9; choose from: 1, 2, 3, 4, 5, 6, all, none, "):
+    with pytest.raises(
+        RotationError, match="no such group or check: 9; choose from: 1, 2, 3, 4, 5, 6, 7, 8, all, none, "
+    ):
         parse("1,9")
 
 
@@ -236,9 +293,9 @@ def test_check_of_a_stage_that_has_passed_is_repeated_only_after_another_change(
     checkout.run()
     checkout.commit(MODULE)
     checkout.commit(CONTAINERFILE)
-    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"vm:node", "image"}
+    assert list_due(checkout) == {"vm:node", "image"}
     Rotation(checkout.root, checkout.record, {VARIABLE: "all"}).record_stage("vm:node")
     Rotation(checkout.root, checkout.record, {VARIABLE: "pythons"}).record_stage("tools")
-    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"image"}
+    assert list_due(checkout) == {"image"}
     checkout.edit(MODULE)
-    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"vm:node", "image"}
+    assert list_due(checkout) == {"vm:node", "image"}

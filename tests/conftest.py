@@ -235,8 +235,9 @@ def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture
 def unpacked_sample(monkeypatch: pytest.MonkeyPatch, sample_root: Path) -> None:
-    """Keep `explain --sample` from unpacking the sample machine for each command of the test."""
-    monkeypatch.setattr("agent.commands.explain_offline.open_sample_machine", partial(nullcontext, sample_root))
+    """Keep `--sample` from unpacking the sample machine for each command of the test. The commands only read it."""
+    for module in ("config", "explain_offline", "run_directory", "topology"):
+        monkeypatch.setattr(f"agent.commands.{module}.open_sample_machine", partial(nullcontext, sample_root))
 
 
 @pytest.fixture(scope="session")

@@ -16,6 +16,7 @@ from agent.model.verdicts import format_cause
 from tests.commands.explaining import STATIC, Run, pod_spec_with_limits, run
 from tests.support.agents import Agent, pod_text, running
 from tests.support.custom_workloads import custom, ray, train_job
+from tests.support.files import dump_yaml
 from tests.support.workloads import SPEC, workload
 
 __all__ = ["run"]  # a fixture
@@ -25,7 +26,7 @@ WITH_INIT = {**SPEC, "initContainers": [{"name": "load"}]}
 
 
 def chart(*documents: object) -> str:
-    return yaml.safe_dump_all(documents)
+    return dump_yaml(*documents)
 
 
 @pytest.fixture(scope="module")

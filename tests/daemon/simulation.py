@@ -11,15 +11,15 @@ import json
 import os
 import shutil
 import stat
+import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
-
-import yaml
 
 from agent.config.load import load
 from agent.daemon.connections import LoopInputs, LoopOutputs
@@ -35,6 +35,7 @@ from agent.daemon.publish.report import Reporter
 from agent.daemon.queries import QUERIES
 from agent.formats.stored.state import decode
 from agent.model.cpuset import CPUSet
+from agent.model.machine import Machine
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.machine.topology import read_topology
@@ -50,6 +51,8 @@ from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from benchmarks.soak.memory_groups import MemoryGroups
 from tests.node.machine.sysfs_tree import regular, write_tree
+from tests.support.files import dump_yaml, read_files, write_files
+from tests.support.machines import read_machine
 
 GIB = 1 << 30
 FAULTS = ("slow", "full", "unflushed")
@@ -97,23 +100,36 @@ class Calls(BoundedCalls):
         return super().wait(call)
 
 
+@cache
+def _generate_machine() -> tuple[dict[str, bytes], Machine]:
+    """Return the files of the default machine, and what the agent reads from them."""
+    tree = regular(nodes=2, memory_kib=8 << 20, hugepages={1 << 20: (2, 2)})
+    with tempfile.TemporaryDirectory() as name:
+        root = write_tree(Path(name), replace(tree, cpus=tuple(replace(cpu, caches=()) for cpu in tree.cpus)))
+        return read_files(root), policy_machine(read_topology(root))
+
+
 class Simulation:
     """One node across restarts of its agent. `sources`, `inputs`, `outputs` and `observes` take effect at the next start.
 
     captured: the root directory of another machine.
+    copies: whether the test gets its own copy of that machine. Without one, it must not change the machine.
     """
 
     name = "spool"  # as a report target
     identity = NodeIdentity("node")
 
-    def __init__(self, folder: Path, captured: Path | None = None) -> None:
+    def __init__(self, folder: Path, captured: Path | None = None, *, copies: bool = True) -> None:
         self.folder, self.directory = folder, folder / "state"
         if captured is None:
-            tree = regular(nodes=2, memory_kib=8 << 20, hugepages={1 << 20: (2, 2)})
-            write_tree(folder / "root", replace(tree, cpus=tuple(replace(cpu, caches=()) for cpu in tree.cpus)))
-        else:
+            files, self.machine = _generate_machine()
+            write_files(folder / "root", files)
+        elif copies:
             shutil.copytree(captured, folder / "root", symlinks=True)
-        self.machine = policy_machine(read_topology(folder / "root"))  # before any hotplug
+            self.machine = policy_machine(read_topology(folder / "root"))  # before any hotplug
+        else:
+            (folder / "root").symlink_to(captured)
+            self.machine = read_machine(captured)
         self.online = self.machine.topology.all
         self.disk, self.groups = Disk(), MemoryGroups(self.online, self.machine.nodes_with_memory)
         self.memory_unit = GIB  # the bytes that `apply` requests for each `gib`
@@ -246,7 +262,7 @@ class Simulation:
         """Edit the configuration file, merging sections."""
         for key, value in keys.items():
             self.config[key] = {**self.config.get(key, {}), **value} if isinstance(value, dict) else value
-        (self.folder / "config.yaml").write_text(yaml.safe_dump(self.config))
+        (self.folder / "config.yaml").write_text(dump_yaml(self.config))
 
     def sighup(self, **keys) -> None:
         self.configure(**keys)
@@ -254,6 +270,7 @@ class Simulation:
 
     def hotplug(self, cpu: int, *, event: bool = True) -> None:
         """Take a CPU offline, or bring it back."""
+        assert not (self.folder / "root").is_symlink(), "other tests use this machine"
         self.online = CPUSet(self.online.mask ^ 1 << cpu)
         cpus = self.folder / "root/sys/devices/system/cpu"
         (cpus / "online").write_text(f"{self.online}\n")

@@ -21,7 +21,7 @@ WEBHOOK = EXAMPLES / "queues-webhook.yaml"
 
 
 def documents(path: Path) -> list[dict[str, Any]]:
-    return list(yaml.safe_load_all(path.read_text()))
+    return list(yaml.load_all(path.read_text(), Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
 
 
 def of_kind(kind: str) -> Any:

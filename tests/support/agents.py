@@ -18,6 +18,7 @@ import yaml
 
 from agent.errors import AgentError
 from agent.serve.control_client import ControlClient
+from tests.support.files import dump_yaml
 from tests.support.forked import Process, start_process
 from tests.support.waiting import wait_until
 
@@ -34,9 +35,7 @@ def pod_text(name: str, cpu: str = "", *, uid: str = "", memory: str = "64Mi", l
         metadata["labels"] = {"version": label}
     resources = {"limits": {"cpu": cpu, "memory": memory}} if cpu else {}
     container = {"name": "main", "image": "example", "resources": resources}
-    return yaml.safe_dump(
-        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [container]}}
-    )
+    return dump_yaml({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [container]}})
 
 
 def queued_pod_text(name: str, cpu: str, queue: str, labels: Mapping[str, str] | None = None, **spec: Any) -> str:
@@ -44,7 +43,7 @@ def queued_pod_text(name: str, cpu: str, queue: str, labels: Mapping[str, str] |
     pod = yaml.safe_load(pod_text(name, cpu))
     pod["metadata"]["labels"] = {"kai.scheduler/queue": queue, **(labels or {})}
     pod["spec"] |= spec
-    return yaml.safe_dump(pod)
+    return dump_yaml(pod)
 
 
 @dataclass
@@ -96,7 +95,7 @@ class Agent:
             "enforcement": {"backend": "none", **self.config.get("enforcement", {"periodSeconds": 0.2})},
         }
         path = self.directory / "config.yaml"
-        path.write_text(yaml.safe_dump(values))
+        path.write_text(dump_yaml(values))
         return path
 
     def start(self, *, wait: bool = True) -> None:

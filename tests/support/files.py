@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
+import yaml
+
 
 def read_file(path: str | Path) -> str:
     descriptor = os.open(path, os.O_RDONLY)
@@ -30,7 +32,10 @@ def write_file(path: str | Path, content: str | bytes) -> None:
 def write_files(root: Path, files: Mapping[str, str | bytes]) -> Path:
     """Write files by their paths below `root`, create their directories, and return `root`."""
     for directory in sorted({name.rpartition("/")[0] for name in files}):
-        (root / directory).mkdir(parents=True, exist_ok=True)
+        try:
+            os.mkdir(f"{root}/{directory}")  # noqa: PTH102
+        except OSError:
+            (root / directory).mkdir(parents=True, exist_ok=True)
     for name, content in files.items():
         write_file(f"{root}/{name}", content)
     return root
@@ -41,9 +46,17 @@ def copy_fixture(fixture: Path, target: Path) -> Path:
     return write_files(target, _read_fixture(fixture))
 
 
-@cache
-def _read_fixture(fixture: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(fixture)): path.read_bytes() for path in fixture.rglob("*") if path.is_file()}
+def read_files(root: Path) -> dict[str, bytes]:
+    """Return the files below a directory, as `write_files` takes them."""
+    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+_read_fixture = cache(read_files)
+
+
+def dump_yaml(*documents: object) -> str:
+    """Like `yaml.safe_dump_all`, but with libyaml, which is several times as fast."""
+    return yaml.dump_all(documents, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper))
 
 
 def remove_atomically(directory: Path) -> None:

@@ -96,6 +96,7 @@ def main() -> None:
     gc.disable()
     for name in PRELOADED:
         importlib.import_module(name)
+    sys.modules["agent.model.kubelet_texts"].write_sentences("")  # compiles patterns, which is a fifth of a start
     gc.freeze()  # a collection would copy every page into the forked process
     gc.enable()
     assert len(list(Path("/proc/self/task").iterdir())) == 1, "an import has started a thread, which a fork would lose"

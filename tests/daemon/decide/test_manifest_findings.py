@@ -21,7 +21,7 @@ MAIN = {"name": "main", "image": "example"}
 
 @pytest.fixture(params=["container", "pod"])
 def node(tmp_path, request):
-    node = Simulation(tmp_path, TWO_SOCKETS)
+    node = Simulation(tmp_path, TWO_SOCKETS, copies=False)
     node.configure(topologyManagerPolicy="best-effort", topologyManagerScope=request.param)
     node.start()
     yield node

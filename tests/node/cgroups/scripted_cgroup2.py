@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUListError, CPUSet, union
@@ -18,6 +19,7 @@ _FILES = {
     "cpu": {"cpu.max": "max 100000", "cpu.weight": "100"},
     "memory": {"memory.max": "max", "memory.high": "max", "memory.oom.group": "0", "io.weight": "default 100"},
 }
+_parse_set, _format_set = lru_cache(CPUSet.parse), lru_cache(CPUSet.__str__)
 
 
 def _os_error(number: int) -> OSError:
@@ -49,6 +51,7 @@ class ScriptedV2:
         for name in ("cgroup.procs", "cpuset.cpus.effective", "cpuset.mems.effective"):
             self._put(root / name, "")
         self._partitions: dict[str, CPUSet] = {}
+        self._starting: int | None = None
 
     # The system calls of agent.node.cgroups.files.CgroupFiles.
 
@@ -56,7 +59,7 @@ class ScriptedV2:
         text = read_file(path)
         directory, _, name = str(path).rpartition("/")
         if name.endswith(".effective"):
-            return str(self._effective(directory, name.removesuffix(".effective")))
+            return _format_set(self._effective(directory, name.removesuffix(".effective")))
         return text.strip()
 
     def write(self, path: str | Path, text: str) -> None:
@@ -95,8 +98,8 @@ class ScriptedV2:
     def mkdir(self, path: str | Path) -> None:
         path = Path(path)
         path.mkdir()
-        self._put(path / "cgroup.procs", "")
-        self._put(path / "cgroup.subtree_control", "")
+        self._put(f"{path}/cgroup.procs", "")
+        self._put(f"{path}/cgroup.subtree_control", "")
         self._populate(path)
 
     def rmdir(self, path: str | Path) -> None:
@@ -115,16 +118,17 @@ class ScriptedV2:
 
     # The simulated kernel logic.
 
-    def _put(self, path: Path, text: str) -> None:
+    def _put(self, path: str | Path, text: str) -> None:
         write_file(path, text + "\n")
 
     def _populate(self, path: Path) -> None:
         enabled = self.read(path.parent / "cgroup.subtree_control").split()
-        self._put(path / "cgroup.controllers", " ".join(enabled))
+        self._put(f"{path}/cgroup.controllers", " ".join(enabled))
+        present = os.listdir(path)  # noqa: PTH208
         for controller in enabled:
             for name, text in _FILES.get(controller, {}).items():
-                if not (path / name).exists():
-                    self._put(path / name, text)
+                if name not in present:
+                    self._put(f"{path}/{name}", text)
 
     def _effective(self, path: str, name: str) -> CPUSet:
         if path == str(self.root):
@@ -133,7 +137,7 @@ class ScriptedV2:
             return self._partitions[path]
         above = self._effective(path.rpartition("/")[0], name)
         try:
-            return CPUSet.parse(read_file(f"{path}/{name}")) & above or above
+            return _parse_set(read_file(f"{path}/{name}")) & above or above
         except FileNotFoundError:
             return above
 
@@ -179,7 +183,8 @@ class ScriptedV2:
             raise _os_error(errno.ESRCH)
         if path.parent != self.root and self.read(path.parent / "cgroup.subtree_control"):
             raise _os_error(errno.EBUSY)
-        self._remove_process(pid)
+        if pid != self._starting:  # a new process is in no cgroup yet
+            self._remove_process(pid)
         self._put(path, "\n".join([*self.read(path).split(), str(pid)]))
 
     def _remove_process(self, pid: int) -> None:
@@ -197,8 +202,12 @@ class ScriptedV2:
 
     def run(self, group: PurePosixPath, pid: int) -> None:
         """Add a process to the cgroup."""
+        self._starting = None if pid in self.alive else pid
         self.alive.add(pid)
-        self.write(self.root / group / "cgroup.procs", str(pid))
+        try:
+            self.write(self.root / group / "cgroup.procs", str(pid))
+        finally:
+            self._starting = None
 
     def end(self, pid: int) -> None:
         """Remove a process, as if it had exited."""

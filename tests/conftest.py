@@ -26,7 +26,8 @@ from tests.support import delays, forked
 from tests.support.collection import StaggeredCollection
 from tests.support.examples import draw_independently, is_property, skip_preparations
 from tests.support.reports import BatchedReader, BriefReports, shows_only_outcomes
-from tests.support.scratch import is_scratch, scratch_directory
+from tests.support.sampling import sample_cases
+from tests.support.scratch import find_parent, is_scratch, scratch_directory
 from tests.support.shared import SHARED
 
 pytest.register_assert_rewrite("tests.policy.reconcile.lifetime_model")
@@ -112,6 +113,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if config.getoption("--long") or config.getoption("--exhaustive") or not collection_path.match("test_*.py"):
         return None
     return True if SLOW_MODULE.search(collection_path.read_text()) else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    made = yield
+    if isinstance(made, list):  # the cases of one test
+        sample_cases(made)
+    return made
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m is evaluated
@@ -201,7 +210,8 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)  # before the fixtures start their servers
 def pytest_runtest_setup(item: pytest.Item) -> None:
     delays.restart(item.nodeid)
-    forked.SERVER.enabled = not (item.get_closest_marker("long") or item.get_closest_marker("exhaustive"))
+    is_slow = item.get_closest_marker("long") or item.get_closest_marker("exhaustive")
+    forked.SERVER.enabled = not is_slow or bool(item.get_closest_marker("sampled"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -225,11 +235,15 @@ def shared_dir() -> Path:
 
 
 @pytest.fixture
-def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Like pytest's `tmp_path`, but short, because a Unix socket path is limited to 107 bytes."""
-    path = Path(tempfile.mkdtemp(prefix="t", dir=tmp_path_factory.getbasetemp()))
+def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Like pytest's `tmp_path`, but short, because a Unix socket path is limited to 107 bytes.
+
+    The `long` cases of a `sampled` test keep their files in memory, like its other cases.
+    """
+    is_sampled = request.node.get_closest_marker("sampled") and request.node.get_closest_marker("long")
+    path = Path(tempfile.mkdtemp(prefix="t", dir=find_parent() if is_sampled else tmp_path_factory.getbasetemp()))
     yield path
-    if is_scratch(path):  # frees its memory
+    if is_sampled or is_scratch(path):  # frees its memory
         shutil.rmtree(path, ignore_errors=True)
 
 

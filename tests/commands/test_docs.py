@@ -106,6 +106,7 @@ def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     assert max(map(len, paged.read_text().splitlines())) <= 80
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("name", ["install", "troubleshooting", "configuration", "migration"])
 def test_rendered_page_fits_80_columns_and_keeps_all_words_and_code(name: str) -> None:
     source = find_pages(MANUAL)[name].read_text(encoding="utf-8")

@@ -144,6 +144,7 @@ def test_agent_that_has_its_lock_but_no_socket_fails(agent):
     assert "still starting, hangs" in failure
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [

@@ -86,6 +86,7 @@ def test_running_service_is_pinned_only_after_its_restart(node):
     assert (node.cpus(), node.pods()["db"]["enforcement"], node.pods()["db"]["phase"]) == ("1-2", "applied", "running")
 
 
+@pytest.mark.sampled(every=3, first=2)
 @pytest.mark.parametrize(
     ("commands", "queue", "preemptibility"),
     [
@@ -146,6 +147,7 @@ def test_repeated_pin_command_resizes_the_service_without_a_feature_gate(pinned,
     assert "memory: 1Gi" in (pinned.manifests / "pin-db.yaml").read_text()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("name", "container", "cpu", "status", "message"),
     [
@@ -290,6 +292,7 @@ def test_the_hint_names_what_can_be_pinned_instead(node, name, hint):
     assert hint in caught.value.hint
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("group", "file", "text", "reason"),
     [
@@ -310,6 +313,7 @@ def test_a_lower_limit_that_is_added_later_is_not_applied(pinned, group, file, t
     assert (pod["enforcement"], reason in pod["enforcementReason"]) == ("not applied" if reason else "applied", True)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("quotas", "outcome"),
     [
@@ -336,6 +340,7 @@ def problems(node):
     return "; ".join(node.host.agent.call("status", {})["problems"])
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("state", "words"), [("not-found", "does not exist"), ("masked", "is masked")])
 @pytest.mark.parametrize("is_running", [True, False])
 def test_status_names_a_pin_without_a_unit(pinned, state, words, is_running):
@@ -349,6 +354,7 @@ def test_status_names_a_pin_without_a_unit(pinned, state, words, is_running):
     assert (problems(pinned), pinned.pods(), pinned.files()) == ("", {}, {})
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("is_resize", [False, True])
 def test_a_new_pin_on_a_full_host_gets_the_cpus_of_a_deleted_unit(pinned, is_resize):
     if is_resize:
@@ -363,6 +369,7 @@ def test_a_new_pin_on_a_full_host_gets_the_cpus_of_a_deleted_unit(pinned, is_res
     assert "`pinfold unpin db.service`" in problems(pinned)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("case", ["stopped", "deleted but running", "running outside its slice"])
 def test_a_pin_keeps_its_cpus_while_its_unit_exists_or_runs(pinned, case):
     if case == "stopped":
@@ -411,6 +418,7 @@ def shrink_machine(node, cpus):
     return nodes.managers(nodes.machine({0: cpus}))
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("online", ["0-1,3-7", "0,3-7"])
 def test_a_service_whose_cpus_are_offline_is_not_applied_until_the_next_boot(machine, online):
     with machine.agent():
@@ -429,6 +437,7 @@ def test_a_service_whose_cpus_are_offline_is_not_applied_until_the_next_boot(mac
         assert machine.host.agent.call("status", {})["ready"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("how", ["reboot", "repair"])
 def test_a_deleted_unit_does_not_keep_a_cpu_from_a_service_that_has_lost_its_own(machine, how):
     with machine.agent():
@@ -588,6 +597,7 @@ def test_an_oom_kill_below_the_limit_names_the_numa_node(machine):
                 assert ("NUMA node 0 probably ran out" in text, "to raise it" in text) == (is_below, not is_below)
 
 
+@pytest.mark.sampled(every=2, first=1)
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_a_running_service_moves_only_to_a_numa_node_that_can_hold_it(machine, is_pinned):
     write_meminfo(machine.folder, 0, free_mib=100)
@@ -743,6 +753,7 @@ def test_a_service_that_already_runs_in_its_slice_can_be_resized_despite_its_own
     assert "exclusive CPUs 1-3" in pinned.pin(cpu="3")[0]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("manager", "manager_cpuset", "threads", "reason"),
     [

@@ -148,6 +148,7 @@ def evict_db(host):
     assert not host.db["MainPID"]
 
 
+@pytest.mark.sampled(every=2, first=1)
 @pytest.mark.parametrize(
     ("refused", "ignored"), [({"StartTransientUnit"}, set()), (set(), {"GetAll", "ListJobs", "StartTransientUnit"})]
 )

@@ -152,6 +152,7 @@ def test_queue_page_has_problems_only_if_the_agent_does(tmp_path, resources, is_
             assert ("<h2>Problems" in response.read().decode()) == is_problem
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -49,6 +49,7 @@ def test_every_release_has_stored_configurations():
     assert COMMITS.keys() <= {path.stem for path in STORED.glob("*.yaml")}
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("text", CONFIGURATIONS)
 def test_config_check_accepts_it(tmp_path, text):
     (path := tmp_path / "config.yaml").write_text(text)

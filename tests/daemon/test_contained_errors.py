@@ -126,6 +126,7 @@ def worker(tmp_path, monkeypatch):
     worker.kill()
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("part", PARTS)
 def test_pod_is_pinned_and_the_error_is_a_problem_until_it_ends(worker, monkeypatch, part):
     with monkeypatch.context() as patch:

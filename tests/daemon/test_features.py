@@ -114,6 +114,7 @@ def host(tmp_path):
     host.kill()
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("function", [*list_overridden_hooks(), *INNER_FUNCTIONS])
 def test_other_pods_are_admitted_released_and_served_while_a_feature_fails(host, function):
     host.write("pin.db", "team", 1)
@@ -173,6 +174,7 @@ def test_rejection_that_could_not_be_recorded_stands_when_its_queue_disappears(h
     assert host.sizes() == {}
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("hook", [hook for hook in HOOKS if hook in vars(HostReclaim)])
 def test_evicted_service_stays_stopped_while_reclaim_fails(host, hook):
     host.put("pin.batch", "batch", 5, "preemptible", runs=True)

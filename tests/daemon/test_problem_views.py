@@ -111,6 +111,7 @@ def selects(expressions, kind):
     return False
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("kind", ProblemKind)
 def test_problem_appears_in_every_view(kind, tmp_path, run):
     def find(status):
@@ -147,6 +148,7 @@ def test_problem_appears_in_every_view(kind, tmp_path, run):
     assert selects((target["expr"] for panel in panels for target in panel.get("targets", ())), kind)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("name", "text"),
     [("new.yaml", pod_text("api", "2", memory="2GB")), ("new.yaml", "kind: ["), ("new.txt", pod_text("api", "2"))],
@@ -175,6 +177,7 @@ def test_doctor_names_rejected_pods_resizes_and_edits(tmp_path, run):
         assert "keeps running unchanged" in run("status", "web")[1]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("")], ids=["deleted", "emptied"])
 @pytest.mark.parametrize(("suffixes", "origin"), [([""], "pinfold_state.previous"), (["", ".previous"], "the cgroups")])
 def test_recovery_is_reported_across_restarts_until_it_is_dismissed(damage, suffixes, origin, tmp_path):

@@ -39,6 +39,7 @@ def set_cpu3(root: Path, *, online: bool) -> None:
     (root / CPU / "online").write_text("0-3\n" if online else "0-2\n")
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     "name",
     [
@@ -53,6 +54,7 @@ def test_unreadable_path_is_reported(root: Path, name: str) -> None:
         read_topology(root)
 
 
+@pytest.mark.sampled(every=3, first=1)
 @pytest.mark.parametrize("moment", [f"{CPU}/possible", f"{CPU}/cpu3/topology/core_id", f"{NODE}/node1/meminfo"])
 def test_cpu_that_goes_offline_during_the_read_is_omitted(root: Path, before_open: BeforeOpen, moment: str) -> None:
     before_open[moment] = lambda: set_cpu3(root, online=False)
@@ -61,6 +63,7 @@ def test_cpu_that_goes_offline_during_the_read_is_omitted(root: Path, before_ope
     assert topology == read_topology(root)
 
 
+@pytest.mark.sampled(every=3, first=1)
 @pytest.mark.parametrize("moment", [f"{CPU}/possible", f"{CPU}/cpu3/topology/core_id", f"{NODE}/node1/meminfo"])
 def test_cpu_that_is_briefly_offline_during_read_stays_in_topology(
     root: Path, before_open: BeforeOpen, moment: str

@@ -435,6 +435,7 @@ WITH_PREFERENCES = [  # for the seeds from 1000 on
 QUICK_SEEDS = (0, 3, 7, 8, 10, 1001, 1002)  # each topology policy with each scope and memory policy
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     ("seed", "steps"),
     [

@@ -112,6 +112,7 @@ def test_pods_keep_what_a_lost_checkpoint_recorded(tmp_path, capsys, caplog, nam
     assert not path.exists() or path.read_bytes() == switched_off(node.files)[name], "the kubelet can start"
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", [CPU_FILE, MEMORY_FILE])
 @pytest.mark.parametrize(
     "setup",

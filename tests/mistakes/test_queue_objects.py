@@ -53,6 +53,7 @@ def decode(document):
     return objects.queues, objects.pod_groups, objects.priority_classes
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("documents", inputs.queue_files(), ids=lambda documents: documents[0]["metadata"]["name"])
 def test_mistake_in_a_field_is_named_and_changes_no_decision(check, host, documents):
     leaves = start_with_pods(host, documents)

@@ -70,6 +70,7 @@ def test_growth_avoids_the_cpus_of_host_units():
     assert (str(after.held), str(after.default)) == ("1,3-4", "0,2,5-7")
 
 
+@pytest.mark.sampled(every=6)
 @pytest.mark.parametrize("seed", range(30))
 def test_preference_changes_neither_the_verdict_nor_the_alignment(seed):
     chance, topology = random.Random(seed), regular(32, sockets=2, numa=4, smt=2)

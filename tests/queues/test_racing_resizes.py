@@ -142,6 +142,7 @@ class Cluster:
         self.accountant.tick(self.now)
 
 
+@pytest.mark.sampled(every=7)
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with node reports"])
 @pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 12))])
 def test_concurrent_resizes_never_exceed_limit_and_leave_no_reservations(seed: int, reports: bool) -> None:

@@ -17,6 +17,7 @@ KINDS = (
 FIELDS = ("topology", "cpus", "available", "n", "call", "config", "ops", "pod", "options", "file", "queues", "request")
 
 
+@pytest.mark.sampled(every=7)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("want", [5, "x", [], [[1]], {"init": 1}, {"error": 7}, {"ops": {}}, {"fairShare": {"q": 1}}])
 @pytest.mark.parametrize("output", [{}, {"error": "e"}, {"ops": [{}]}, {"delta": {"cpu": "1"}}, {"cpus": "0"}])

@@ -35,6 +35,7 @@ def test_decisions_match_the_kubelet(name: str) -> None:
     assert tally == KUBELET[name]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("profile", PROFILE_NAMES)
 @pytest.mark.parametrize("name", QUEUES)
 def test_decisions_match_kai_scheduler(name: str, profile: str) -> None:

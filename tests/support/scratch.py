@@ -27,6 +27,11 @@ def is_usable(directory: Path) -> bool:
     return not usage.f_flag & os.ST_NOEXEC and usage.f_bavail * usage.f_frsize >= MIN_FREE_BYTES
 
 
+def find_parent() -> Path | None:
+    """Return the best directory for temporary files, or None for `TMPDIR`."""
+    return next(filter(is_usable, CANDIDATES), None)
+
+
 def is_scratch(path: Path) -> bool:
     """Return whether a path is in the scratch directory of this run."""
     root = Path(tempfile.gettempdir())
@@ -36,8 +41,7 @@ def is_scratch(path: Path) -> bool:
 @contextmanager
 def scratch_directory() -> Iterator[Path]:
     """Create a directory, make it the `TMPDIR` of this process and its children, and remove it afterwards."""
-    parent = next(filter(is_usable, CANDIDATES), None)
-    with tempfile.TemporaryDirectory(prefix=PREFIX, dir=parent, ignore_cleanup_errors=True) as name:
+    with tempfile.TemporaryDirectory(prefix=PREFIX, dir=find_parent(), ignore_cleanup_errors=True) as name:
         Path(name).chmod(0o711)  # some tests connect as another user
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("TMPDIR", name)

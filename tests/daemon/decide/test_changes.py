@@ -74,6 +74,7 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_cached_state_matches_state_file_after_failed_write(node, name, fault):

@@ -30,6 +30,7 @@ def is_terminating(host):
     return host.state.pods["db"].phase == "terminating"
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("field", ["labels", "annotations"])
 def test_metadata_changes_in_place_and_the_stored_fingerprint_stays_that_of_the_file(host, field):
     host.put("db", "", 2, runs=True)
@@ -98,6 +99,7 @@ def test_pod_that_is_deleted_and_created_with_another_size_is_recreated(host):
     assert host.sizes() == {"db": 0.5}
 
 
+@pytest.mark.sampled(every=8)
 @pytest.mark.parametrize("seed", range(8))
 def test_after_any_edits_a_running_pod_follows_its_manifest_or_status_says_why(host, seed):
     rng = random.Random(seed)

@@ -28,6 +28,7 @@ def start(tmp_path):
     hosts[0].kill()
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("fail_open", [True, False])
 @pytest.mark.parametrize(
     ("queues", "kind", "edit", "message"),

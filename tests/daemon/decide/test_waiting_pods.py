@@ -137,6 +137,7 @@ def test_abandoned_pin_gives_way_before_a_victim_does(start):
 # --- one definition of preemptible ---
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("label", "group", "is_preemptible"),
     [
@@ -455,6 +456,7 @@ def test_edit_that_a_pin_cannot_follow_is_a_problem(start, in_queue, cpus, cause
     assert host.call("status")["problems"] == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("limit", [-1, 12])
 def test_pod_that_waits_for_its_quota_holds_back_no_preemptible_pod(tmp_path, limit):
     host = QueuedHost(tmp_path, queue("a", 10, limit), queue("b", 21), captured=TWO_SOCKETS)

@@ -300,6 +300,7 @@ class Churn:
             self.shared[group] = uid
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("linux", [pytest.param((5, 10), marks=pytest.mark.long), (6, 1)], ids=str)
 @pytest.mark.parametrize("scope", ["container", "pod"])

@@ -348,6 +348,7 @@ def test_agent_and_explain_avoid_the_cpu_of_a_unit_also_after_a_reload(hand_pinn
         assert "1-2" not in str(answer)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("running", [True, False], ids=["by the agent", "while the agent is stopped"])
 def test_repair_avoids_the_cpu_of_a_unit(hand_pinned, running):
     node = hand_pinned

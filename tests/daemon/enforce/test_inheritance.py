@@ -42,6 +42,7 @@ def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
         assert node.list_unapplied() == []
 
 
+@pytest.mark.sampled(every=3, first=1)
 @pytest.mark.parametrize("linux", KERNELS, ids=str)
 def test_pool_change_writes_no_pod_whose_containers_all_have_exclusive_cpus(node, linux):
     node.kernel.linux = linux
@@ -82,6 +83,7 @@ def test_upgrade_and_rollback_keep_every_container_in_the_shared_pool(node):
         assert (node.configured(node.web), node.list_unapplied()) == (POOL, [])
 
 
+@pytest.mark.sampled(every=2, first=1)
 @pytest.mark.parametrize("level", [0, 1, 2], ids=["container", "pod", "QoS class"])
 @pytest.mark.parametrize("cpus", ["1", "0-3"])
 def test_cpuset_of_another_program_is_reverted_and_reported(node, level, cpus):
@@ -180,6 +182,7 @@ def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(no
     assert (node.enforcement.plan_writes(target), node.effective(node.web)) == ((), POOL)
 
 
+@pytest.mark.sampled(every=3, first=1)
 @pytest.mark.parametrize(
     ("pod_cpus", "cpus", "mems"),
     [("", "", ""), ("0-1", "1-2", "0"), ("", "1-2", "0")],
@@ -295,6 +298,7 @@ def test_new_cpus_can_be_reserved_before_the_kubelet_adds_them(node):
         assert str(node.manager.state.policy.online) == "0-3,7"
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
 @pytest.mark.parametrize("linux", KERNELS, ids=str)
 def test_no_write_lets_a_shared_container_enter_exclusive_cpus(node, linux, seed, monkeypatch):

@@ -52,6 +52,7 @@ def test_new_pinned_pod_costs_three_calls_beside_guaranteed_neighbors(node):
         assert (calls, list_misplaced(node)) == (3, [])
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("pods", "has_manifest", "moves"), [(2, False, 1), (4, False, 2), (2, True, 2)])
 def test_burst_gets_one_more_round_before_its_pass_except_beside_manifests(node, pods, has_manifest, moves):
     arriving = []
@@ -183,6 +184,7 @@ def test_ended_pod_is_not_loaded_and_leaves_no_drop_in(node):
     assert not (node.systemd.transient / f"{unit}.d").exists()
 
 
+@pytest.mark.sampled(every=3, first=1)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))])
 @pytest.mark.parametrize("linux", KERNELS, ids=str)
 def test_containers_keep_their_cpus_through_turnover_resizes_and_reloads(node, linux, seed):
@@ -215,6 +217,7 @@ def test_containers_keep_their_cpus_through_turnover_resizes_and_reloads(node, l
             assert list_misplaced(node) == []
 
 
+@pytest.mark.sampled(every=3, first=2)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @pytest.mark.parametrize("linux", KERNELS, ids=str)
 def test_resync_changes_no_cpus_of_pinned_pods_that_followed_the_pool_unread(node, linux, seed):

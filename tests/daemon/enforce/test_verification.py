@@ -30,6 +30,7 @@ def node(tmp_path):
     return Node(tmp_path)
 
 
+@pytest.mark.sampled(every=2, first=1)
 @pytest.mark.parametrize(
     "top",
     [

@@ -105,6 +105,7 @@ def test_pod_that_does_not_fit_in_the_preview_starts_and_gets_no_warning(tmp_pat
     assert not list(agent.state.glob("*_state"))
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("seed", range(3))
 def test_outputs_do_not_depend_on_the_preview(tmp_path, seed):
     """Two agents observe the same pods. Their topology policies differ, and so do their previews."""

@@ -63,6 +63,7 @@ def combine_texts_and_characters():
             yield pytest.param(text, character, id=f"{kind}-{character!a}", marks=() if is_quick else pytest.mark.long)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("text", "character"), list(combine_texts_and_characters()))
 def test_invisible_character_in_manifest_is_reported_with_line_number(text: str, character: str) -> None:
     for line, each in variants_with_character(text, character):

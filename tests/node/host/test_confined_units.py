@@ -209,6 +209,7 @@ def test_neighbor_without_the_cpuset_controller_is_named(host):
     assert "cannot be kept off exclusive CPU 2" in failures(isolate(host, "2"))["cgroup user.slice/b.service"]
 
 
+@pytest.mark.sampled(every=8)
 @pytest.mark.parametrize("seed", range(8))
 def test_no_cgroup_leaves_its_cpuset_or_gets_an_exclusive_cpu_that_it_does_not_need(host, seed):
     chance, isolator, names = random.Random(seed), host.isolator(), ["a", "a/a", "a/b", "a/a/a", "a/a/b", "a/b/a"]

@@ -110,6 +110,7 @@ REMOVALS: dict[str, Callable[[str], bool]] = {
 }
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("removal", REMOVALS)
 def test_cpu_topology_is_unchanged_if_one_sysfs_file_is_missing(tmp_path: Path, removal: str) -> None:
     machine = regular(packages=2, nodes=2, caches=2, cores=2, threads=2, near_siblings=False)

@@ -175,6 +175,7 @@ def test_save_is_atomic_when_process_is_killed(
     assert seen == {False, True}
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
 @pytest.mark.parametrize(
     "number",

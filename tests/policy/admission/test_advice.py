@@ -84,6 +84,7 @@ def with_amount(pod: Pod, resource: str, amount: int) -> Pod:
     return replace(pod, containers=(replace(container, resources=resources),))
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     "seed", [0, 8, 16, 24, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(32, 80, 8))]
 )

@@ -130,6 +130,7 @@ def test_container_gets_the_kubelets_cpu_time_and_memory_or_a_documented_share(c
     assert min(reduced[True], reduced[False]) >= 10
 
 
+@pytest.mark.sampled(every=2, first=1)
 @pytest.mark.parametrize("options", [KUBELET_POD, MANIFEST_POD], ids=["kubelet", "manifest"])
 def test_strict_pod_quota_and_release_leave_exactly_the_kubelets_limits(cases, options):
     for case in cases:

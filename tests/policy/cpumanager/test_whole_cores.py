@@ -89,6 +89,7 @@ def test_hybrid_cpu_admits_every_count_and_takes_single_thread_cores_first():
     assert given == ["8-11", "2-3,8-10", "2-3,8-11", "2-5,8-10", "2-5,8-11", "2-10", "2-11"]
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("scope", ["container", "pod"])
 @pytest.mark.parametrize("policy", ["none", "best-effort"])
 @pytest.mark.parametrize("seed", SEEDS)
@@ -170,6 +171,7 @@ def test_available_cpus_leave_minimum_shared_pool():
     assert available(managers, fresh(managers)) == {0: {"cpu": 9}}
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize(
     ("policy", "scope"), [("none", "container"), ("best-effort", "container"), ("best-effort", "pod")]
 )

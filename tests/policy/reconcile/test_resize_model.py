@@ -23,6 +23,7 @@ def seeds(quick: int, long: int):
     )
 
 
+@pytest.mark.sampled(every=2)
 @seeds(6, 100)
 def test_resizes_keep_their_invariants(numbers, captured) -> None:
     for seed in numbers:
@@ -47,6 +48,7 @@ def test_resizes_keep_their_invariants(numbers, captured) -> None:
         model.check_nothing_is_left_to_do()
 
 
+@pytest.mark.sampled(every=2)
 @seeds(60, 400)
 def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrives(numbers, captured) -> None:
     tried = 0

@@ -64,6 +64,7 @@ def is_reported(host) -> bool:
     return "RuntimeError: injected" in str(host.call("status")["problems"])
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize(("owner", "hook"), FAULTS)
 def test_only_the_pods_of_a_failed_handler_wait_and_they_continue_once_it_works(host, monkeypatch, owner, hook):
     # Each handler must keep serving the pods of the other one.

@@ -47,6 +47,7 @@ def count_by_node(managers, cpus):
     return {zone: count for zone in sorted(masks) if (count := len(cpus & CPUSet(masks[zone])))}
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("scope", ["container", "pod"])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_gang_is_placed_as_predicted_in_any_order(strategy, scope):

@@ -1,0 +1,12 @@
+"""The mark `sampled` divides the cases of a test between the default suite and the `long` tier."""
+
+import pytest
+
+from tests.support import forked
+
+
+@pytest.mark.sampled(every=3, first=1)
+@pytest.mark.parametrize("case", [pytest.param("slow", marks=pytest.mark.long), *range(5)])
+def test_cases_outside_the_sample_are_long_and_still_fork(request, case):
+    assert (request.node.get_closest_marker("long") is None) == (case in (1, 4))
+    assert forked.SERVER.enabled

@@ -26,7 +26,7 @@ from tests.support import delays, forked
 from tests.support.collection import StaggeredCollection
 from tests.support.examples import draw_independently, is_property, skip_preparations
 from tests.support.reports import BatchedReader, BriefReports, shows_only_outcomes
-from tests.support.sampling import sample_cases
+from tests.support.sampling import is_light, sample_cases
 from tests.support.scratch import find_parent, is_scratch, scratch_directory
 from tests.support.shared import SHARED
 
@@ -41,7 +41,7 @@ EXHAUSTIVE_TIMEOUT_SECONDS = 3600  # its variants do up to a hundred times the w
 settings.register_profile(
     "long", max_examples=30, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
-settings.register_profile("quick", settings.get_profile("long"), max_examples=10)
+settings.register_profile("quick", settings.get_profile("long"), max_examples=5)
 settings.register_profile(
     "exhaustive",
     max_examples=2000,
@@ -211,7 +211,7 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     delays.restart(item.nodeid)
     is_slow = item.get_closest_marker("long") or item.get_closest_marker("exhaustive")
-    forked.SERVER.enabled = not is_slow or bool(item.get_closest_marker("sampled"))
+    forked.SERVER.enabled = not is_slow or is_light(item)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -238,12 +238,12 @@ def shared_dir() -> Path:
 def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Like pytest's `tmp_path`, but short, because a Unix socket path is limited to 107 bytes.
 
-    The `long` cases of a `sampled` test keep their files in memory, like its other cases.
+    A light test keeps its files in memory, as in the default suite.
     """
-    is_sampled = request.node.get_closest_marker("sampled") and request.node.get_closest_marker("long")
-    path = Path(tempfile.mkdtemp(prefix="t", dir=find_parent() if is_sampled else tmp_path_factory.getbasetemp()))
+    in_memory = is_light(request.node)
+    path = Path(tempfile.mkdtemp(prefix="t", dir=find_parent() if in_memory else tmp_path_factory.getbasetemp()))
     yield path
-    if is_sampled or is_scratch(path):  # frees its memory
+    if in_memory or is_scratch(path):  # frees its memory
         shutil.rmtree(path, ignore_errors=True)
 
 

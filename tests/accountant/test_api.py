@@ -283,6 +283,7 @@ def test_metrics_include_kai_and_pinfold_names(loop: ServingLoop) -> None:
     assert shown["pinfold_queue_in_sync"] == 0
 
 
+@pytest.mark.long(light=True)
 def test_reports_over_tcp_require_the_node_certificate(loop: ServingLoop, tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server_pair = make_pair(ca, tmp_path, "server", "accountant")

@@ -177,6 +177,7 @@ def test_what_if_resize_matches_http(start: Start, cpu: str) -> None:
     assert site.accounts.get_shard_view().capture.ledger.reservations == {}
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("flags", [{}, {"queuePriorityInQuotaReclaim": True}, {"forbidTakeBack": True}])
 def test_what_if_reclaim_and_simulation_match_http(start: Start, flags: dict[str, bool]) -> None:
     objects = decode_objects(yaml.safe_load_all(EXAMPLE.read_text()))

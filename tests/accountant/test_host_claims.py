@@ -256,6 +256,7 @@ def test_mistake_in_a_separate_accountants_file_ends_no_rejection_and_hides_no_p
         assert agent.until(lambda status: not status["problems"] and not status["pods"])["refused"]
 
 
+@pytest.mark.long(light=True)
 def test_priority_class_of_a_separate_accountant_holds_a_pod_to_its_quota(tmp_path) -> None:
     path = tmp_path / "queues.yaml"
     high = "{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: high}, value: 1000}"
@@ -268,6 +269,7 @@ def test_priority_class_of_a_separate_accountant_holds_a_pod_to_its_quota(tmp_pa
         assert status["pods"] == []
 
 
+@pytest.mark.long(light=True)
 def test_move_that_the_node_rejects_is_not_asked_for_and_so_frees_nothing(tmp_path) -> None:
     with accountant(tmp_path), host(tmp_path, "one", fail_open=False) as agent:
         agent.manifest("db", queued_pod_text("db", "12", "prod"))

@@ -63,6 +63,7 @@ def test_changing_a_deferred_resize_does_not_count_it_twice(agent: Agent) -> Non
     assert "exceeds limit" not in agent.log()
 
 
+@pytest.mark.long(light=True)
 def test_broken_queue_file_is_a_problem_everywhere(tmp_path, capsys) -> None:
     def run(*arguments: str) -> tuple[int, str]:
         with pytest.raises(SystemExit) as ended:

@@ -86,6 +86,7 @@ def persisted_reservations(store: AccountantStore) -> set[str]:
     return {uid for uid, reservation in found.items() if reservation is not None}
 
 
+@pytest.mark.long(light=True)
 def test_concurrent_resizes_respect_limit_and_batch_disk_writes(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:

@@ -32,6 +32,7 @@ def pods():
     return {each["metadata"]["uid"]: WatchedPodDecoder(()).decode_watched_pod(each) for each in documents}
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("name", "value", "count"), [("unused", 1000, 0), ("used", 70, 0), ("used", 1000, 110)])
 def test_priority_class_change_updates_only_affected_pod_groups(name, value, count):
     objects, added = cluster(), (PriorityClass(name, value),)

@@ -30,6 +30,7 @@ def command_json_output(*args: str) -> Any:
     return json.loads(CliRunner().invoke(command, [*args, "-o", "json"], standalone_mode=False).stdout)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("left_out", ["nothing", "PriorityClass", "PodGroup"])
 def test_cli_and_accountant_return_same_results(tmp_path: Path, left_out: str) -> None:
     """The results also agree if an export omits some objects."""

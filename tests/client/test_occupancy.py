@@ -108,6 +108,7 @@ descriptor_pool.Default().AddSerializedFile(own.SerializeToString())
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.long(light=True)
 def test_reports_and_pod_resources_work_in_a_script_named_agent(agent: Agent, tmp_path: Path) -> None:
     (tmp_path / "agent.py").write_text("""
 from pinfold.client import connect, connect_pod_resources, parse_quantity, watch_occupancy

@@ -182,6 +182,7 @@ def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_pa
     assert "warning" not in run(capsys, *plan, "reservedSystemCPUs=16,0", "--set", "sources.pods={}")[1]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
 def test_export_omits_full_pcpus_only_option_that_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
     options, held = create_node_to_migrate(tmp_path), CPUSet.parse(cpus)
@@ -192,6 +193,7 @@ def test_export_omits_full_pcpus_only_option_that_would_terminate_a_pod(tmp_path
     assert ("would terminate db" in out, "full-pcpus-only: 'true'" in out) == (ends, not ends)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("numa", "policy"), [("0", "restricted"), ("-1", "restricted"), ("1", "best-effort")])
 def test_export_plan_reads_the_kubelets_devices(tmp_path, capsys, numa, policy):
     options = (*create_node_to_migrate(tmp_path), "--set", "topologyManagerPolicy=restricted")
@@ -468,6 +470,7 @@ def test_checkpoints_of_a_real_kubelet_are_verified_and_imported(
     assert state.manifest_uids["default/gu-two"] == "a390ef1528a2bb5b5f896984f7583aa6"
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("flags", "devices", "warning"),
     [
@@ -498,6 +501,7 @@ def list_files(directory):
     return {path: path.read_bytes() for path in paths if path.is_file() and path.suffix != ".pid"}
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("command", ["import", "export"])
 def test_migration_whose_write_fails_changes_no_file(tmp_path, capsys, monkeypatch, command):
     options = create_node_to_migrate(tmp_path)

@@ -78,6 +78,7 @@ def test_reload_fails_without_an_agent(tmp_path: Path) -> None:
     assert "no agent is listening" in done.stderr
 
 
+@pytest.mark.long(light=True)
 def test_reload_names_a_mistake_in_a_queue_once(tmp_path: Path) -> None:
     path = tmp_path / "teams.yaml"
     path.write_text(json.dumps(queue_object("team", quota=12)))

@@ -77,6 +77,7 @@ def test_config_schema_lists_every_topology_manager_policy() -> None:
     assert POLICIES["topologyManagerPolicy"] == tuple(TopologyPolicyName)
 
 
+@pytest.mark.long(light=True)
 def test_check_of_a_capture_reads_its_kubelet_and_not_that_of_this_node(capsys, tmp_path) -> None:
     def write_kubelet_config(root, setting):
         (root / "var/lib/kubelet").mkdir(parents=True)

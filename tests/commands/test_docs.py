@@ -87,6 +87,7 @@ def test_path_flag_prints_the_location_of_the_manual(capsys: pytest.CaptureFixtu
     assert docs(capsys, "--path", "glossary")[1] == f"{MANUAL / 'reference/glossary.md'}\n"
 
 
+@pytest.mark.long(light=True)
 def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     pager, paged = tmp_path / "pager", tmp_path / "paged"
     pager.write_text(f"#!/bin/sh\ncat > {paged}\n")
@@ -133,6 +134,7 @@ def test_only_a_table_that_is_too_wide_becomes_a_list() -> None:
     ]
 
 
+@pytest.mark.long(light=True)
 def test_agent_and_commands_do_not_import_the_renderer() -> None:
     program = (
         "import sys, agent.daemon.run, agent.cli as c; [c.cli.get_command(None, name) for name in c.COMMANDS];"

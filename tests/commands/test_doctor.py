@@ -130,6 +130,7 @@ EXPORTER = "/workspace/app --sysfs-root=/host/sys --podresources-socket="
 KUBELET_SOCKET = "/var/lib/kubelet/pod-resources/kubelet.sock"
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("exporter", "kubelet_policy", "is_reported"),
     [
@@ -158,6 +159,7 @@ def test_doctor_reports_an_exporter_that_overwrites_the_placement_annotations(
     assert all(f"(process 8): it reads {KUBELET_SOCKET}" in each["text"] for each in found)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("isolated", "key", "warning"),
     [
@@ -178,6 +180,7 @@ def test_doctor_warns_when_isolcpus_conflicts_with_the_configuration(
     assert warning in output if warning else "node.isolatedCPUs" not in output
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("handler", "changes", "expected"),
     [

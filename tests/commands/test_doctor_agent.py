@@ -177,6 +177,7 @@ def test_doctor_and_config_check_predict_why_the_agent_cannot_start(agent, tmp_p
         assert diagnose(agent) == []
 
 
+@pytest.mark.long(light=True)
 def test_failed_start_is_reported_until_the_configuration_changes_or_the_agent_starts(agent, tmp_path):
     agent.config["queues"] = {**QUEUES, "stateDirectory": str(tmp_path / "queues")}
     with AccountantStore(tmp_path / "queues"):
@@ -207,6 +208,7 @@ def test_failure_that_only_the_agent_can_see_is_reported(agent, fault, reason):
     assert reason in failure
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("state", "file", "expected"),
     [
@@ -256,6 +258,7 @@ def test_unusable_checkpoint_is_reported_before_the_agent_starts(agent, field, l
     assert diagnose(agent, level)[0].startswith(f"{path}: ")
 
 
+@pytest.mark.long(light=True)
 def test_agent_that_is_killed_before_it_has_a_socket_fails(agent):
     fault = (
         "import os; from agent.daemon.loop import Daemon; Daemon.__init__ = lambda *_, **__: os.kill(os.getpid(), 9)"
@@ -294,6 +297,7 @@ def test_disturbed_pod_is_listed(level, count):
     assert [finding.text.partition(":")[0] for finding in check_pods(status)] == ["default/db disturbed"] * count
 
 
+@pytest.mark.long(light=True)
 def test_pod_that_is_older_than_the_memory_policy_is_told_to_be_recreated(agent):
     def advising_commands():
         option = f"--socket={agent.directory}/control.sock"

@@ -110,6 +110,7 @@ def test_device_request_is_rejected_for_standalone_pods_but_not_jobs(run: Run, a
     assert [each["reason"] for each in json.loads(out)] == ["OutOfnvidia.com/gpu", ""]
 
 
+@pytest.mark.long(light=True)
 def test_explain_accepts_a_helm_chart_above_the_manifest_size_limit(run: Run, agent: Agent) -> None:
     large = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "x" * MAX_BYTES}}
     status, out, err = run("explain", *socket(agent), "-o", "json", "-", stdin=chart(large, workload("Deployment")))

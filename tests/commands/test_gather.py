@@ -128,6 +128,7 @@ def test_state_and_topology_in_a_redacted_bundle_are_readable(agent: Agent, arch
         assert read_topology(root) == read_topology(TWO_SOCKETS)
 
 
+@pytest.mark.long(light=True)
 def test_names_are_kept_when_redaction_is_disabled(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "open.tar.gz"
     run_gather(agent, path, "--no-redact")
@@ -136,6 +137,7 @@ def test_names_are_kept_when_redaction_is_disabled(agent: Agent, tmp_path: Path)
     assert run_pinfold("replay", "--check", path).returncode == 0
 
 
+@pytest.mark.long(light=True)
 def test_pseudonyms_differ_between_bundles(agent: Agent, archive: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.tar.gz"
     run_gather(agent, other)
@@ -146,6 +148,7 @@ def test_pseudonyms_differ_between_bundles(agent: Agent, archive: Path, tmp_path
     assert not names[0] & names[1]
 
 
+@pytest.mark.long(light=True)
 def test_bundle_respects_the_size_limit(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "small.tar.gz"
     done = run_gather(agent, path, "--max-bytes", "65536")
@@ -155,6 +158,7 @@ def test_bundle_respects_the_size_limit(agent: Agent, tmp_path: Path) -> None:
         assert f"left out {name}" in done.stdout
 
 
+@pytest.mark.long(light=True)
 def test_bundle_is_collected_despite_missing_agent_and_damaged_state(tmp_path: Path) -> None:
     agent = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}})
     agent.write_config()

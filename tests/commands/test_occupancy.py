@@ -70,6 +70,7 @@ def test_json_output_is_a_valid_report(agent: Agent, capsys) -> None:
     assert report["totals"]["cpu"] == "32"
 
 
+@pytest.mark.long(light=True)
 def test_filtered_watch_ignores_changes_of_other_pods(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         command = [sys.executable, "-m", "agent", "occupancy", "-w", "-o", "json", "--queue", "prod"]

@@ -139,6 +139,7 @@ def test_fractional_cpu_request_is_reported_as_shared(node):
     assert node.pin(cpu="500m", memory="1Gi")[0].startswith("db.service: shared CPUs 0-7")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("count", [1, 4])
 def test_repeated_pin_command_resizes_the_service_without_a_feature_gate(pinned, count):
     assert pinned.pin(cpu=str(count))[1] == "The workload is now running on these CPUs"
@@ -384,6 +385,7 @@ def test_a_pin_keeps_its_cpus_while_its_unit_exists_or_runs(pinned, case):
     assert pinned.pods()["db"]["cpus"] == "1-2"
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("seconds", "hangs", "abandoned"), [(59, False, ()), (61, False, ("pin.db",)), (61, True, ())])
 def test_a_pin_is_abandoned_only_if_systemd_keeps_reporting_no_unit(pinned, seconds, hangs, abandoned):
     clock, bus = [0.0], SystemdBus(pinned.folder, timeout_seconds=0.2 if hangs else 60)
@@ -545,6 +547,7 @@ def test_the_static_memory_policy_requires_memory(machine):
         assert machine.files() == {}
 
 
+@pytest.mark.long(light=True)
 def test_a_pin_without_memory_keeps_its_cpus_when_the_memory_policy_becomes_static(machine):
     with machine.agent():
         machine.pin(cpu="2")
@@ -715,6 +718,7 @@ def test_the_environment_and_directory_of_the_unit_are_used_to_read_its_script(n
     assert "exclusive CPU 1" in node.pin(cpu="1")[0]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("command", "may_fail", "is_rejected"),
     [
@@ -826,6 +830,7 @@ def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
         pinned.unpin()
 
 
+@pytest.mark.long(light=True)
 def test_pin_command_cancels_a_pending_unpin(pinned):
     pinned.unpin()
     assert pinned.pin(cpu="3", memory="1Gi")[1] == "The workload is now running on these CPUs"
@@ -908,6 +913,7 @@ def test_cpu_list_and_empty_container_name_are_usage_errors(tmp_path, arguments,
     assert (result.exit_code, advice in result.output) == (2, True)
 
 
+@pytest.mark.long(light=True)
 def test_change_of_preferences_moves_a_running_service_unless_it_does_not_fit(machine):
     node, topology = machine, discover(RawCPU(cpu, cpu % 4, cpu % 4 // 2, cpu % 4 // 2) for cpu in range(8))
     with node.agent(managers=nodes.managers(replace(nodes.machine({0: "0-3", 1: "4-7"}), topology=topology))):

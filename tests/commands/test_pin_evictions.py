@@ -168,11 +168,13 @@ def test_manager_that_lacks_the_dependencies_of_units_evicts_nothing(host):
     assert (host.stops, "systemd does not report BoundBy" in raised.value.hint) == (0, True)
 
 
+@pytest.mark.long(light=True)
 def test_pin_that_shrinks_an_evicted_service_says_that_it_was_started(host):
     evict_db(host)
     assert "Started the units that the eviction had stopped: db.service" in host.pin("db", cpu="2")
 
 
+@pytest.mark.long(light=True)
 def test_service_that_runs_in_spite_of_its_hold_is_a_problem_until_it_returns(host):
     evict_db(host)
     host.restart()  # as if systemd did not see the state directory
@@ -183,6 +185,7 @@ def test_service_that_runs_in_spite_of_its_hold_is_a_problem_until_it_returns(ho
     assert host.reclaim.problems() == ()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("fault", ["reload", "foreign manifest"])
 def test_unpin_that_fails_changes_nothing(host, fault):
     host.pin("db", cpu="2")
@@ -211,6 +214,7 @@ def test_unpin_that_the_agent_does_not_confirm_has_still_succeeded(host, monkeyp
     assert (first, "has not confirmed that: timed out" in second) == ("db.service is unpinned", True)
 
 
+@pytest.mark.long(light=True)
 def test_release_without_the_agent_names_the_units_that_stay_stopped(tmp_path, monkeypatch):
     host = ReclaimingHost(tmp_path)
     monkeypatch.setattr("agent.node.cgroups.systemd.SystemdBus", lambda: host.bus)
@@ -222,6 +226,7 @@ def test_release_without_the_agent_names_the_units_that_stay_stopped(tmp_path, m
     assert result["warnings"][0].endswith(": db.service")
 
 
+@pytest.mark.long(light=True)
 def test_the_drop_in_of_an_earlier_release_is_a_problem_until_the_pin_is_repeated(host):
     host.pin("db", cpu="2", queue="small", preemptible=True)
     (path,) = host.host.units.glob("db.*/*")

@@ -111,9 +111,8 @@ def test_every_option_of_the_command_is_drawn():
     assert options == {*VALUES, "name", "container", "socket"}
 
 
-@pytest.mark.parametrize(
-    ("seed", "length"), [(0, 12), *(pytest.param(seed, 30, marks=pytest.mark.long) for seed in (1, 2))]
-)
+@pytest.mark.long(light=True)
+@pytest.mark.parametrize(("seed", "length"), [(0, 12), (1, 30), (2, 30)])
 def test_a_command_does_what_it_says_or_changes_nothing(host, seed, length):
     with host.running("Static" if seed % 2 else "None"):
         assert run_sequence(host, seed, length).keys() == {"accepted", "rejected"}
@@ -151,6 +150,7 @@ def test_an_edited_manifest_moves_the_pin_but_its_limit_waits_for_the_usage(host
         assert (host.read_limit("db"), host.kills) == (64 * MIB, [])
 
 
+@pytest.mark.long(light=True)
 def test_a_pin_stays_in_its_queue_if_its_new_size_does_not_fit(host):
     with host.running():
         host.pin("db", cpu="2", queue="small", preemptible=True)
@@ -209,6 +209,7 @@ def test_a_running_pod_that_is_admitted_anew_keeps_a_limit_that_covers_its_usage
         assert any("below current usage" in problem for problem in status["problems"])
 
 
+@pytest.mark.long(light=True)
 def test_a_pin_that_has_lost_its_memory_limit_can_be_resized_again(host):
     with host.running():
         host.pin("db", cpu="2", memory="1Gi")
@@ -239,6 +240,7 @@ def test_a_manifest_that_an_edit_has_broken_is_not_replaced_with_fewer_options(h
             assert (path.read_text(), host.read_limit("db")) == (text.replace(old, new), 1024 * MIB)
 
 
+@pytest.mark.long(light=True)
 def test_a_pin_that_cannot_become_non_preemptible_is_told_how_it_could(host):
     with host.running():
         host.pin("db", cpu="2", queue="small", preemptible=True)
@@ -249,6 +251,7 @@ def test_a_pin_that_cannot_become_non_preemptible_is_told_how_it_could(host):
         host.pin("db", preemptible=False)
 
 
+@pytest.mark.long(light=True)
 def test_the_hint_names_the_exceeded_bound_whatever_the_queue_is_called(host):
     host.set_queues(queue("no-quota", limit=2))
     with host.running():

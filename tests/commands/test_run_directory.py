@@ -250,6 +250,7 @@ def test_command_line_overrides_are_written_for_the_other_commands(directory: Pa
     assert (found.node.root, found.reservedSystemCPUs) == ("/b", "0,16")
 
 
+@pytest.mark.long(light=True)
 def test_agent_runs_on_an_archived_machine(tmp_path: Path) -> None:
     node = {"root": str(EXAMPLE_ARCHIVE), "kubeletRoot": str(tmp_path / "kubelet")}
     with running(tmp_path, node=node) as agent:

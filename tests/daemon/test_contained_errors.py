@@ -146,6 +146,7 @@ def test_manifest_is_admitted_although_its_lint_fails(worker, monkeypatch, lint)
     assert "ZeroDivisionError" in str(status["problems"])
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("part", "name", "cpus"),
     [

@@ -74,6 +74,7 @@ def test_rejects_oversized_manifest(agent: Agent) -> None:
     assert f"{MAX_BYTES >> 10} KiB" in str(failure.value)
 
 
+@pytest.mark.long(light=True)
 def test_command_exits_quietly_on_broken_pipe(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "agent", "topology", "-o", "json", "--sysroot", str(TWO_SOCKETS)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)

@@ -142,6 +142,7 @@ def some_steps(history: list[Step]) -> list[Step]:
     return [history[index - 2 * (rng.random() < 0.1)] for index in range(2, len(history)) if rng.random() < 0.6]
 
 
+@pytest.mark.sampled(every=2)
 def test_skipping_unchanged_pods_gives_the_same_plan(history: list[Step]) -> None:
     steady, skipped = UnchangedPodTracker(), 0
     for step in history:
@@ -209,6 +210,7 @@ def test_incremental_podresources_response_matches_full_rebuild(some_steps: list
         assert encoder.encode(views.build_view(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
 
 
+@pytest.mark.sampled(every=2)
 def test_incremental_reports_match_full_rebuild(some_steps: list[Step]) -> None:
     node = NodeIdentity("n1")
     maker, encoder, splits, fingerprints = (

@@ -372,9 +372,7 @@ def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
 
 
 def tier_of(captured: Path) -> list[pytest.MarkDecorator]:
-    if captured in UNUSUAL_SHARED:
-        return [pytest.mark.shared]
-    return [] if captured.name == "q-2s-memonly-hmat" else [pytest.mark.long]
+    return [pytest.mark.shared if captured in UNUSUAL_SHARED else pytest.mark.long]
 
 
 @pytest.mark.parametrize(("rounds", "examples"), [(1, 1), pytest.param(4, 30, marks=pytest.mark.exhaustive)])

@@ -228,6 +228,7 @@ def test_metadata_beyond_the_limit_of_the_check_is_a_problem(tmp_path, run):
             assert "only the first 200 keys were checked" in run(*line.split())[1]
 
 
+@pytest.mark.long(light=True)
 def test_rejected_edit_is_stated_once_in_each_view(tmp_path, run):
     port = reserve_port()
     write(tmp_path / "manifests/db.yaml", queued_pod_text("db", "13", "research"))

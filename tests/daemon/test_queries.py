@@ -107,6 +107,7 @@ def test_error_in_a_step_fails_its_check_until_the_step_succeeds(daemon, monkeyp
     assert daemon.call("status", {})["ready"]
 
 
+@pytest.mark.long(light=True)
 def test_snapshot_keeps_everything_that_an_explanation_depends_on():
     managers = small(isolated_cpus=CPUSet.parse("7"), confined_cpus=(CPUSet.parse("1"),), kubelet_version="1.37")
     machine = replace(

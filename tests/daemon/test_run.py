@@ -263,6 +263,7 @@ def test_manifest_edit_other_than_resize_replaces_the_pod(tmp_path: Path) -> Non
         assert agent.cpus() == {"db": "1,17"}
 
 
+@pytest.mark.long(light=True)
 def test_pause_persists_across_restart_until_resumed(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
@@ -282,6 +283,7 @@ def test_pause_persists_across_restart_until_resumed(tmp_path: Path) -> None:
         assert agent.cpus() == {"a": "1,17", "b": "2,18"}
 
 
+@pytest.mark.long(light=True)
 def test_pod_survives_manifest_corruption_during_agent_downtime(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))

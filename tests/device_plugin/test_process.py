@@ -218,6 +218,7 @@ def test_process_replaces_an_agent_that_has_registered_between_two_processes(nod
             node.stop_agent()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("moment", [2, 4], ids=["after its registration", "after the failed one"])
 def test_agent_registers_again_if_a_process_is_killed_while_it_replaces_the_agent(node, moment):
     moments = count(1)
@@ -328,6 +329,7 @@ def test_terminating_process_waits_for_a_successor_until_its_files_are_removed(n
         assert process.wait(30) == 0
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("content", [b"", b"\xff\xff", None], ids=["empty", "damaged", "a directory"])
 def test_unusable_saved_list_is_not_advertised(node, content):
     saved = node.directory.saved_tokens

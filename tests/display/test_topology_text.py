@@ -66,6 +66,7 @@ def test_shows_cpus_without_numa_node(tmp_path: Path) -> None:
     assert "note: some CPUs are listed by no NUMA node: CPUs 7" in text
 
 
+@pytest.mark.long
 def test_core_lines_fit_output_width(tmp_path: Path) -> None:
     topology: Topology = read_topology(write_tree(tmp_path, regular(2, 1, 1, 64, 2, near_siblings=False)))
     assert max(len(line) for line in render_text(topology).splitlines()) <= WIDTH

@@ -170,6 +170,7 @@ def test_only_one_of_several_concurrent_bindings_gets_the_room(cluster):
     assert sum(each.method == "POST" for each in cluster.server.asked) == 1
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("status", "passing"), [(409, ["n1"]), (504, [])])
 def test_room_is_freed_only_if_the_binding_has_certainly_failed(cluster, status, passing):
     cluster.on_binding = lambda answer: answer.json({"message": "no"}, status)

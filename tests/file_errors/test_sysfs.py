@@ -75,6 +75,7 @@ def test_cpu_that_is_briefly_offline_during_read_stays_in_topology(
     assert not before_open
 
 
+@pytest.mark.long
 def test_numa_node_that_is_removed_during_the_read_is_omitted(root: Path, before_open: BeforeOpen) -> None:
     def remove() -> None:
         shutil.rmtree(root / NODE / "node1")

@@ -7,6 +7,8 @@ import random
 from collections import Counter
 from dataclasses import replace
 
+import pytest
+
 from agent.display.explanation import explain_each
 from agent.fleet.fit import FitVerdict
 from agent.fleet.forecast import AWAITS_CLAIMS
@@ -42,6 +44,7 @@ class ClaimingNode(Node):
         return self.placement.check(decode_pending_pod(self.document(pod)), self.worker.name).reason
 
 
+@pytest.mark.long(light=True)
 def test_no_pod_that_the_extender_binds_is_unplaced_however_late_the_reports_are():
     reasons = Counter()
     for seed in range(8):

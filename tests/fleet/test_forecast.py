@@ -326,8 +326,8 @@ def simulate(seed):
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(2),
-        pytest.param(range(2, 4), marks=pytest.mark.long),
+        range(1),
+        pytest.param(range(1, 4), marks=pytest.mark.long),
         *(pytest.param(range(first, first + 12), marks=pytest.mark.long) for first in (48, 80, 1000)),
     ],
 )

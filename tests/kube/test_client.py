@@ -26,6 +26,7 @@ def test_intermediate_certificate_is_accepted_as_trust_anchor(tmp_path: Path) ->
         assert send_get(part.url, between.certificate) == b"{}"
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("identifiers", ["", "subjectKeyIdentifier=none\nauthorityKeyIdentifier=none\n"])
 def test_a_certificate_without_key_identifiers_is_accepted(tmp_path: Path, identifiers: str) -> None:
     ca = make_ca(tmp_path)

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import pytest
+
 from agent.errors import AgentError
 from agent.kube import events
 from agent.kube.access import ConnectionSettings
@@ -73,6 +75,7 @@ def test_retries_undelivered_events_but_not_rejected_ones() -> None:
         assert [str(each).split(": ")[1] for each in faults if each is not None] == ["HTTP 403", "HTTP 500", "HTTP 429"]
 
 
+@pytest.mark.long(light=True)
 def test_full_queue_drops_oldest_events() -> None:
     hold = threading.Event()
 

@@ -225,6 +225,7 @@ def test_plugin_failure_is_reported_with_reason(tmp_path: Path, change: dict[str
     assert caught.value.hint == change.get("installHint", caught.value.hint)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 def test_proxy_url_and_tls_server_name_settings_are_honored(tmp_path: Path, scheme: str) -> None:
     ca = make_ca(tmp_path)

@@ -91,6 +91,7 @@ class Node(Host):
             return manager.state
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("way", "how"),
     [

@@ -65,6 +65,7 @@ def check_rollback(node, minor=36):
     return weakened
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("name", CASES)
 def test_only_the_settings_that_would_harm_a_pod_are_weakened(name):
     case = CASES[name]

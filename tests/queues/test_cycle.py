@@ -467,6 +467,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
     return read(nodes, queues, *jobs)
 
 
+@pytest.mark.long
 @settings(max_examples=30, derandomize=True, deadline=None)
 @given(clusters(), st.booleans(), st.booleans())
 def test_job_predictions_match_simulation(objects: QueueObjects, flag: bool, steady: bool) -> None:

@@ -286,6 +286,7 @@ machine_lists = st.lists(
 ).map(lambda found: [SimulatedCandidate(ElectionOptions(f"m{index}"), *each) for index, each in enumerate(found)])
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(machine_lists, st.lists(weathers, min_size=1, max_size=60), st.lists(st.floats(0, 2 * END), max_size=4))
 def test_two_candidates_never_lead_at_the_same_time(

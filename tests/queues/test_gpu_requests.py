@@ -188,6 +188,7 @@ def test_accountant_without_pods_says_that_it_counts_no_claims():
         wait_until(lambda: "pods are not watched" in str(view().snapshot.remarks))
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("status", [403, 404, 503])
 def test_kinds_that_cannot_be_listed_are_no_problem(status, tmp_path):
     api = APIServer(*cluster("device plugin"))

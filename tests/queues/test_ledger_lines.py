@@ -58,6 +58,7 @@ def test_flipped_bit_is_detected(together: dict[str, Reservation], added: list[L
     assert read_journal(bytes(whole)).damage
 
 
+@pytest.mark.long
 def test_checksum_covers_every_bit_of_journal() -> None:
     whole = journal({"a": ONE}, [("b", TWO), ("a", None)])
     for bit in range(len(whole) * 8):

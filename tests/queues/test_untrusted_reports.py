@@ -124,6 +124,7 @@ def test_node_report_cannot_cancel_charge_of_pod_on_another_node(first):
     assert cores(found) == 2
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("nodes", "seconds"), [(100, 1), (3000, 30), (5000, 40)])
 def test_heartbeat_interval_scales_with_cluster_size(nodes, seconds):
     found = accountant()

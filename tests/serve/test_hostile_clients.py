@@ -78,6 +78,7 @@ def test_rejects_oversized_request(server: PodResourcesServer, path: Path) -> No
     assert responds_normally(path)
 
 
+@pytest.mark.long(light=True)
 def test_random_requests_never_hang(server: PodResourcesServer, path: Path, seed: int) -> None:
     source = random.Random(seed)
     with channel(path) as opened:

@@ -10,6 +10,7 @@ from agent.serve.node_service import KEPT_BYTES, KEPT_CHANGES, NodeFeed
 from tests.serve.views import empty_view
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("size", "kept"),
     [

@@ -109,6 +109,7 @@ def test_watch_from_unknown_epoch_starts_with_full_state(served: Served, unknown
     assert next(served.events(unknown)).kind == v1.WatchEvent.WHOLE
 
 
+@pytest.mark.long(light=True)
 def test_slow_watcher_receives_count_of_dropped_changes(served: Served) -> None:
     problems = tuple(f"{number} " + "x" * 4000 for number in range(25))  # 100 kB a change: more than a connection holds
     slow, quick = served.events(), served.events()

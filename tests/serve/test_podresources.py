@@ -238,6 +238,7 @@ with ServingLoop() as loop:
 """
 
 
+@pytest.mark.long(light=True)
 def test_stale_socket_of_killed_agent_is_replaced(start: Start, path: Path) -> None:
     command = [sys.executable, "-c", AGENT, os.fspath(path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as agent:

@@ -85,6 +85,7 @@ def test_only_device_data_is_merged_from_upstream(tmp_path: Path) -> None:
             ]
 
 
+@pytest.mark.long(light=True)
 def test_last_response_is_served_while_upstream_hangs(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", reserve_port()
     kubelet = Kubelet(pod("a"))
@@ -125,6 +126,7 @@ def test_new_pod_does_not_inherit_devices_of_old_pod_with_same_name(tmp_path: Pa
     assert not told.of("second", "default", "a")
 
 
+@pytest.mark.long(light=True)
 def test_new_pod_triggers_immediate_poll(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     kubelet = Kubelet(pod("a"))
@@ -136,6 +138,7 @@ def test_new_pod_triggers_immediate_poll(tmp_path: Path) -> None:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
 
 
+@pytest.mark.long(light=True)
 def test_dynamic_resources_prepared_after_admission_are_detected_promptly(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     unprepared, prepared = pod("a"), pod("a")

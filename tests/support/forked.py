@@ -1,7 +1,7 @@
 """Starts `pinfold` without repeating its imports, which are four fifths of the cost of a start.
 
-The process is forked from `tests.support.fork_server` in tests of the default suite. The slower tiers and the benchmarks
-start a new interpreter, and so does every command for which a fork would not be equivalent.
+The process is forked from `tests.support.fork_server` in tests of the default suite, and in light ones. Other tests and the
+benchmarks start a new interpreter, and so does every command for which a fork would not be equivalent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The mark `sampled`, which keeps some cases of a parametrized test in the default suite and makes the others `long`."""
+"""The marks `sampled` and `long(light=True)`, for tests that are outside the default suite only because of their CPU time."""
 
 from __future__ import annotations
 
@@ -7,6 +7,12 @@ from collections.abc import Sequence
 import pytest
 
 _SLOWER_TIERS = ("long", "real", "shared", "exhaustive")
+
+
+def is_light(item: pytest.Item) -> bool:
+    """Return whether a `long` test runs as in the default suite: it forks pinfold, and keeps its files in memory."""
+    marks = list(item.iter_markers("long"))
+    return any(mark.kwargs.get("light") for mark in marks) or bool(marks and item.get_closest_marker("sampled"))
 
 
 def sample_cases(cases: Sequence[pytest.Item]) -> None:

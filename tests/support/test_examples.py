@@ -26,4 +26,4 @@ def test_long_tier_repeats_a_property_with_more_examples(request):
     collect()
     if request.config.getoption("--long"):
         assert request.node.get_closest_marker("long")
-    assert len(examples) >= (30 if request.config.getoption("--long") else 10)
+    assert len(examples) >= (30 if request.config.getoption("--long") else 5)

@@ -10,3 +10,8 @@ from tests.support import forked
 def test_cases_outside_the_sample_are_long_and_still_fork(request, case):
     assert (request.node.get_closest_marker("long") is None) == (case in (1, 4))
     assert forked.SERVER.enabled
+
+
+@pytest.mark.parametrize("forks", [pytest.param(forks, marks=pytest.mark.long(light=forks)) for forks in (False, True)])
+def test_long_test_forks_only_if_it_is_light(forks):
+    assert forked.SERVER.enabled == forks

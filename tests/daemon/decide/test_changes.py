@@ -361,6 +361,7 @@ def test_paused_agent_keeps_pods_pinned_but_offers_no_cpus(node):
 # --- reports ---
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("fault", "clock_step"), [("", 0), ("", -3600), ("full", 0), ("slow", -3600)])
 def test_report_generation_keeps_increasing_across_crashes(node, fault, clock_step):
     node.disk.fault = fault
@@ -440,6 +441,7 @@ def test_running_container_keeps_cpuset_when_pod_source_syncs_late(node):
     assert [block.nodes for block in node.state.grants.memory.entries["small"]["app"]] == [0b10]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("lost", [NAME, f"{NAME}*"], ids=["newest", "all"])
 def test_containers_stay_pinned_when_state_is_lost_on_failing_disk(node, fault, lost):

@@ -69,6 +69,7 @@ def test_new_queue_is_checked_and_the_move_follows_when_it_has_room(host):
     assert host.reasons() == {"other": "OverQueue"}
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     "edit",
     [None, {"hostname": "x"}, {"metadata": {"annotations": {PREFERENCES: "whole-cores"}}}],

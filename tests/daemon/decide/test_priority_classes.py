@@ -26,6 +26,7 @@ def count_non_preemptible(host):
     return host.service.get_shard_view().shares["prod"].allocated_non_preemptible.cpu / 1000
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("known", "fields"),
     [

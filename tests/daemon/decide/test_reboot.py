@@ -118,6 +118,7 @@ def test_newest_pod_is_released_if_still_missing_after_settle_period(node):
     assert node.lost() == ["c"]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("listed", "after", "lost"),
     [

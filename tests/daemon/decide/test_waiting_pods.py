@@ -79,6 +79,7 @@ def test_pod_with_preferences_gets_its_victims_although_the_preferred_ones_are_s
     assert (len(host.evicted()), "db" in host.sizes()) == (8, True)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("effect", "reason"),
     [
@@ -226,6 +227,7 @@ def test_simulation_for_a_hypothetical_job_evicts_only_preemptible_pods(start, l
 # --- the order within a queue ---
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("own", "kind", "other_cpus"),
     [
@@ -265,6 +267,7 @@ def test_later_pods_do_not_keep_the_first_one_from_its_reclaim(start):
     assert "large" in host.sizes()
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("name", "cpus", "fields"),
     [

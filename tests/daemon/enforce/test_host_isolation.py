@@ -125,6 +125,7 @@ def test_host_cpuset_excludes_isolcpus(node):
     assert node.host.values()["system.slice"] == "0,2-5"
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("how", ["reload", "restart", "observe"])
 def test_host_settings_are_restored_when_isolation_is_disabled(node, how):
     node.enforces = how != "observe"
@@ -335,6 +336,7 @@ def hand_pinned(request, tmp_path):
     node.kill()
 
 
+@pytest.mark.sampled(every=2)
 def test_agent_and_explain_avoid_the_cpu_of_a_unit_also_after_a_reload(hand_pinned):
     node, path = hand_pinned, hand_pinned.folder / "pod.json"
     node.call("reload")
@@ -489,6 +491,7 @@ def scans(node, monkeypatch):
     return calls
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("waiting", [None, "new", "db"], ids=["nothing waits", "a pod waits", "a resize waits"])
 def test_units_are_scanned_once_for_an_allocation_and_for_nothing_else(node, scans, waiting):
     def count_scans(event, *arguments):

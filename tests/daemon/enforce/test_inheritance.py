@@ -30,6 +30,7 @@ def node(tmp_path):
     return node
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("neighbors", [0, 20])
 def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
     for number in range(neighbors):
@@ -168,6 +169,7 @@ def test_starting_container_stays_off_exclusive_cpus_if_its_pods_cgroup_cannot_b
     assert (node.effective(web.parent), node.effective(web)) == (ALL, POOL)
 
 
+@pytest.mark.long(light=True)
 def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(node):
     node.kernel.run(node.web, os.getpid())
     node.kernel.read_only = node.kernel.root / node.web
@@ -217,6 +219,7 @@ def test_pod_with_pinned_memory_follows_every_change_on_an_old_kernel(node, pod_
         assert (node.effective(app), node.effective(side)) == (ALL, ALL)
 
 
+@pytest.mark.long(light=True)
 def test_inheritance_adds_no_writes_to_a_pool_change_on_an_old_kernel(node):
     node.kernel.linux = OLD_LINUX
     costs = []
@@ -244,6 +247,7 @@ def running_with(node, settings):
     return node.running(managers=source.rules.managers, source=source)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("event", ["hotplug", "reload", "restart"])
 def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node, event):
     settings, add_cpus = boot_with_four_cpus(node)

@@ -149,6 +149,7 @@ def test_container_of_a_resized_pod_is_reported_if_it_restarts_without_the_gate(
         assert pods_started_unpinned(node) == ["small"]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("method", ["CreateContainer", "StartContainer"])
 @pytest.mark.parametrize(("old", "new"), [("2", 4), ("4", 2), ("1500m", 4)])
 def test_container_that_restarts_for_a_resize_waits_for_its_new_cpus(tmp_path, method, old, new):
@@ -307,6 +308,7 @@ def test_pod_is_marked_if_its_exclusive_init_container_ran_unseen(tmp_path, cpu,
         assert ["recreate the pod" in event.message for event in node.events] == [True] * len(marked)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("boot", "last_run", "is_damaged", "marked"),
     [

@@ -85,6 +85,7 @@ def list_running_pods_at_once(node):
         node.start_pod(f"adopted{number}", app="0.1")
 
 
+@pytest.mark.long(light=True)
 def test_many_running_pods_that_are_listed_at_once_add_no_calls_to_the_next_start(node):
     with node.running():
         list_running_pods_at_once(node)
@@ -93,6 +94,7 @@ def test_many_running_pods_that_are_listed_at_once_add_no_calls_to_the_next_star
         assert (calls, list_misplaced(node)) == (3, [])
 
 
+@pytest.mark.long(light=True)
 def test_resized_pod_is_loaded_before_new_pods(node):
     with node.running():
         pin_pod(node)
@@ -125,6 +127,7 @@ def test_restarted_agent_does_not_call_systemd_for_every_pod(node):
     assert len(node.systemd.asked) == 2 + CALLS_PER_PASS  # with the QoS slices
 
 
+@pytest.mark.long(light=True)
 def test_resize_after_the_agent_has_stopped_reverts_nothing(node):
     with node.running():
         pin_pod(node)
@@ -132,6 +135,7 @@ def test_resize_after_the_agent_has_stopped_reverts_nothing(node):
     assert list_misplaced(node) == []
 
 
+@pytest.mark.long(light=True)
 def test_resize_after_a_release_confines_nothing(node):
     with node.running():
         node.daemon.call("release", {"apply": True})
@@ -139,6 +143,7 @@ def test_resize_after_a_release_confines_nothing(node):
         assert {node.effective(groups[0]) for groups in node.containers.values()} == {"0-7"}
 
 
+@pytest.mark.long(light=True)
 def test_stop_does_not_call_a_failing_systemd_for_every_pod(node):
     with node.running():
         pin_pod(node)
@@ -158,6 +163,7 @@ def test_cpuset_that_a_resize_reverts_is_attributed_to_the_kubelet(node):
         assert drift.endswith("cpus was changed by kubelet")
 
 
+@pytest.mark.long(light=True)
 def test_resized_pod_is_loaded_by_the_first_pass_after_a_migration_of_memory(node, monkeypatch):
     with node.running():
         pin_pod(node)
@@ -172,6 +178,7 @@ def test_resized_pod_is_loaded_by_the_first_pass_after_a_migration_of_memory(nod
         assert list_misplaced(node) == []
 
 
+@pytest.mark.long(light=True)
 def test_ended_pod_is_not_loaded_and_leaves_no_drop_in(node):
     unit = slice_of(node, "fraction0").name
     with node.running():

@@ -119,6 +119,7 @@ def test_pod_whose_quota_stays_is_not_said_to_exceed_its_limit(node):
         assert "exceed" not in node.daemon.call("explain", {"pod": "db"})["pods"][0]["text"]
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("claims", "quota"),
     [
@@ -217,6 +218,7 @@ def test_pod_level_allocation_that_cannot_shrink_is_held_to_the_new_limit(node):
     assert node.allowed(main.parent) == ("1-3", 200_000)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("first", "later", "can_exceed"),
     [

@@ -295,6 +295,7 @@ def test_no_signal_is_sent_before_the_decision_is_saved(start, fault):
     assert (host.evicted(), host.workloads.actions, host.views.read()[1].problems) == ([], [], ())
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("was_running", [True, False])
 def test_service_is_started_again_if_it_was_running_even_after_reclaim_is_turned_off(start, was_running):
     host = start()

@@ -91,6 +91,7 @@ def test_deleted_files_are_written_again_and_a_damaged_one_lifts_the_holds(host)
     assert not is_held(host)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("content", [None, "{"])
 def test_victim_whose_record_was_lost_while_the_agent_was_down_is_named(host, content):
     evict(host)

@@ -252,6 +252,7 @@ def test_shared_container_of_a_sandbox_follows_the_shared_pool(node):
         wait_until(lambda: node.verdict()[0] == "not applied")
 
 
+@pytest.mark.long(light=True)
 def test_sandbox_on_the_exclusive_cpus_of_all_its_containers_is_unknown(node):
     node.run_sandbox("db", main="2", proxy="1")
     with node.updating():

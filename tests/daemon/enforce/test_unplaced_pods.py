@@ -139,6 +139,7 @@ def test_resized_pod_is_evicted_only_if_its_replacement_fits(steps, evicted):
     assert ResizingNode(steps, resizes=False).wait(100) == []
 
 
+@pytest.mark.long(light=True)
 def test_generated_resizes_are_evicted_exactly_if_the_replacement_is_pinned():
     outcomes = set()
     for seed in range(60):
@@ -316,6 +317,7 @@ def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
         agent.until_logged("unplaced on this node for")
 
 
+@pytest.mark.long(light=True)
 def test_agent_evicts_a_pod_that_has_outgrown_its_numa_node(tmp_path: Path) -> None:
     server = APIServer({"web": controller_owned_pod("web", cpu="4")})
     with agent_with_api_server(tmp_path, server, "single-numa-node", afterSeconds=0.2, resizes=True) as (agent, _):
@@ -327,6 +329,7 @@ def test_agent_evicts_a_pod_that_has_outgrown_its_numa_node(tmp_path: Path) -> N
     assert (server.evictions, server.events[0]) == (["web"], ("PinsKept", "web"))
 
 
+@pytest.mark.long(light=True)
 def test_rejected_or_failed_eviction_is_retried(tmp_path: Path) -> None:
     server = APIServer(
         {"first": controller_owned_pod("first"), "web": controller_owned_pod("web")},

@@ -222,6 +222,7 @@ def run_in_sandbox(node, runtime, cpu="2", pod_millis=2000):
     )
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("pod_millis", [2000, 0], ids=["as the kubelet set it", "lifted earlier"])
 @pytest.mark.parametrize("runtime", ["gvisor", "kata"])
 def test_unpinned_sandbox_keeps_cfs_quota(node, runtime, pod_millis):
@@ -293,6 +294,7 @@ def test_cpuset_partition_in_container_is_not_reported_as_drift(node, caplog):
         assert "drift" not in caplog.text
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("taken", "exclusive"), [("7", "applied"), ("2", "not applied"), ("1-2", "not applied")])
 def test_external_cpuset_partition_fails_verification_only_for_overlapping_container(node, taken, exclusive):
     node.run_pod("db", main="2")

@@ -88,6 +88,7 @@ def test_cpus_are_aligned_with_device_of_newly_registered_plugin(tmp_path: Path)
         assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[1]
 
 
+@pytest.mark.long(light=True)
 def test_pod_is_unplaced_when_device_numa_node_is_full(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path) as node:
         node.pods["big"] = listed("big", 1, "16")
@@ -152,12 +153,14 @@ def test_waits_for_rate_limited_kubelet(tmp_path: Path) -> None:
         assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[1]
 
 
+@pytest.mark.long(light=True)
 def test_wait_for_unreported_devices_times_out(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, wait=0.5) as node:
         node.pods["a"] = pod_with_device("a")
         assert node.until("a", has_exclusive_cpus)["unplaced"] == ""
 
 
+@pytest.mark.long(light=True)
 def test_allocation_does_not_wait_for_non_device_extended_resource(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, wait=300.0) as node:
         node.pods["first"] = pod_with_device("first")
@@ -168,6 +171,7 @@ def test_allocation_does_not_wait_for_non_device_extended_resource(tmp_path: Pat
         assert node.until("a", has_exclusive_cpus)["unplaced"] == ""
 
 
+@pytest.mark.long(light=True)
 def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path) as node:
         for number, name in enumerate("abcd"):

@@ -41,6 +41,7 @@ def explained(node, name):
     return node.agent.control.call("explain", {"pod": name})["pods"][0]["text"]
 
 
+@pytest.mark.long(light=True)
 def test_devices_are_used_by_default_and_a_running_pod_is_not_moved(tmp_path):
     with default_agent(tmp_path) as node:
         node.pods["old"] = pod_with_device("old")
@@ -67,6 +68,7 @@ def test_devices_are_used_by_default_and_a_running_pod_is_not_moved(tmp_path):
             assert [node.until(name, bool)["misaligned"] for name in ("old", "new")] == [known["misaligned"], ""]
 
 
+@pytest.mark.long(light=True)
 def test_pod_with_a_resource_claim_is_not_shown_as_aligned(tmp_path):
     with default_agent(tmp_path) as node, serving(node.resources, node.path):
         node.pods["a"] = listed("a", 1, "2")
@@ -138,6 +140,7 @@ def test_plugin_advertises_free_cpus_and_registers_again_with_a_restarted_kubele
             assert "cannot check that the kubelet has topologyManagerPolicy: best-effort" in doctor(node)[0]
 
 
+@pytest.mark.long(light=True)
 def test_cpus_of_a_pod_are_advertised_once_its_containers_have_exited_permanently(tmp_path):
     manager = DeviceManager(tmp_path / "plugins")
     config = {"devicePlugin": {"directory": str(manager.directory)}, "topologyManagerPolicy": "single-numa-node"}

@@ -109,6 +109,7 @@ def test_unwritable_spool_is_reported_once_and_affects_nothing_else(tmp_path: Pa
         agent.until(lambda status: not status["problems"])
 
 
+@pytest.mark.long(light=True)
 def test_each_destination_that_gets_no_reports_is_a_problem_until_it_does(tmp_path: Path) -> None:
     accountant, cluster, port = Accountant(), Cluster(), reserve_port()
     accountant.fault, cluster.fail = "before", 10**6
@@ -153,6 +154,7 @@ def test_agent_reports_to_an_accountant_on_the_same_machine_without_certificates
             assert undelivered(agent) == []
 
 
+@pytest.mark.long(light=True)
 def test_accountant_receives_reports_across_agent_kills(tmp_path: Path) -> None:
     accountant = Accountant()
     with listening(accountant) as url, running(tmp_path, reports={"accountant": {"url": url}}) as agent:

@@ -91,6 +91,7 @@ def test_node_without_pods_has_empty_responses() -> None:
     assert AnswersEncoder().encode(PodResourcesView()) == Answers()
 
 
+@pytest.mark.long
 def test_encoder_cache_drops_removed_pods() -> None:
     encoder = AnswersEncoder()
     kept = encoder.encode(PodResourcesView((PodView("kept", "n"), PodView("pod-0", "n")))).get["n", "kept"]

@@ -238,6 +238,7 @@ def list_fields(value):
         yield from list_fields(child)
 
 
+@pytest.mark.long
 def test_value_of_a_wrong_type_gives_a_result_or_an_error_that_names_the_file():
     rng = random.Random(1)
     for document, _ in COUNTED * 8:

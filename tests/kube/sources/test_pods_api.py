@@ -366,6 +366,7 @@ with serving(Path(sys.argv[1]), Kubelet(pods={"uid-a": pod("a")})):
 """
 
 
+@pytest.mark.long(light=True)
 def test_keepalive_detects_frozen_kubelet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pods_socket, "KEEPALIVE_SECONDS", 1)
     monkeypatch.setattr(pods_socket, "PING_TIMEOUT_SECONDS", 1)

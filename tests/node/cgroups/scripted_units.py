@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -90,8 +91,8 @@ class Subtree:
         self.tell(group, said)
 
     def group(self, unit: str) -> PurePosixPath:
-        (found,) = self.kernel.root.rglob(unit.replace("\\", "[\\]"))
-        return PurePosixPath(found.relative_to(self.kernel.root))
+        (parent,) = (path for path, names, _ in os.walk(self.kernel.root) if unit in names)
+        return PurePosixPath(parent, unit).relative_to(self.kernel.root)
 
     @property
     def asked(self) -> list[str]:

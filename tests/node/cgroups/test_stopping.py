@@ -246,6 +246,7 @@ def test_pod_without_a_cgroup_stops_nothing(host, pod, has_backend):
     assert (signals(neighbor), host.asked("StopUnit")) == ([NOTHING], [])
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("pod", "units"),
     [

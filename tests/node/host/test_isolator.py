@@ -65,9 +65,8 @@ def test_originally_empty_cpuset_of_busy_cgroup_is_restored_as_all_cpus(host):
     assert [host.read(f"{host.cgroups}/{name}.slice/cpuset.cpus") for name in ("machine", "system")] == ["", "0-7"]
 
 
-@pytest.mark.parametrize(
-    "restarted", [pytest.param(False, id="release"), pytest.param(True, id="restart first", marks=pytest.mark.long)]
-)
+@pytest.mark.long(light=True)
+@pytest.mark.parametrize("restarted", [pytest.param(False, id="release"), pytest.param(True, id="restart first")])
 def test_original_host_settings_survive_a_crash_at_any_write(host, restarted):
     host.put("sys/fs/cgroup/system.slice/cpuset.cpus", "0-7")  # as every round leaves it
     before = host.values()

@@ -160,7 +160,7 @@ def shaped(shape, cpus):
 
 
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(range(30), id="quick"), pytest.param(range(30, 90), id="long", marks=pytest.mark.long)]
+    "seeds", [pytest.param(range(12), id="quick"), pytest.param(range(12, 90), id="long", marks=pytest.mark.long)]
 )
 def test_hint_has_the_largest_admitted_size_as_explain_does(seeds):
     covered = Counter()

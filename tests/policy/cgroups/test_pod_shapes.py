@@ -223,6 +223,7 @@ def test_pod_stays_within_its_limit_unless_status_and_lint_say_otherwise(cases):
     assert outcomes.keys() == {"warning", "note", None}
 
 
+@pytest.mark.long
 def test_advised_budget_is_the_smallest_that_holds_the_pod_to_its_limit(cases):
     def status_with_budget(case, budget):
         resources = {listed: {**sizes, "cpu": f"{budget}m"} for listed, sizes in case.shape["resources"].items()}

@@ -53,6 +53,7 @@ def test_fewer_neighbors_are_tried_when_many_resizes_wait(tmp_path, waiting, nei
     assert len(explained["json"]["podsInTheWay"]) == neighbors
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("batch", "is_advised"), [("10", False), ("17", True)])
 def test_recreating_is_not_advised_if_a_rejected_pod_would_take_the_room(tmp_path, capsys, batch, is_advised):
     config = {"topologyManagerPolicy": "single-numa-node", "reservedSystemCPUs": "0,16", "resize": {"exclusive": True}}
@@ -93,8 +94,8 @@ def apply_remedy(model, name, remedy):
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(20), id="quick"),
-        pytest.param(range(20, 120), id="long", marks=pytest.mark.long),
+        pytest.param(range(10), id="quick"),
+        pytest.param(range(10, 120), id="long", marks=pytest.mark.long),
         pytest.param(range(2000), id="exhaustive", marks=pytest.mark.exhaustive),
     ],
 )

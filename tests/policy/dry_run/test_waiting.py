@@ -78,6 +78,7 @@ def record_threads(monkeypatch, owner, name):
     return threads
 
 
+@pytest.mark.long
 def test_only_a_reader_searches_and_only_once_for_a_few_pods(agent, monkeypatch):
     sizes = record_threads(monkeypatch, AdmissionTrials, "admit")
     remedies = record_threads(monkeypatch, RemedyFinder, "_retry")
@@ -98,6 +99,7 @@ def test_only_a_reader_searches_and_only_once_for_a_few_pods(agent, monkeypatch)
         assert "pinfold explain" not in text
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("owner", "method"), [(AdmissionTrials, "admit"), (RemedyFinder, "_retry")])
 def test_error_in_a_search_costs_only_its_hint(agent, monkeypatch, owner, method):
     with monkeypatch.context() as patch:

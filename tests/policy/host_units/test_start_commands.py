@@ -99,6 +99,7 @@ CALLS = (
 PATHS = ("/opt/inner", "./inner", '"$(dirname "$0")/inner"', "${0%/*}/inner", "$DIRECTORY/inner")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("last", "expected"), [("exec taskset 0x20 db", ["taskset 0x20"]), ("taskset -p $$", [])])
 def test_scripts_are_followed_through_every_way_to_call_them(last, expected):
     for first, second, path in itertools.product(CALLS, (*CALLS, ". {}", "exec {}"), PATHS):
@@ -172,6 +173,7 @@ def test_a_command_that_cannot_fail_the_start_is_not_certain(text, expected):
     assert find_in_script(text) == expected
 
 
+@pytest.mark.long
 def test_the_work_is_bounded_for_long_scripts_and_commands():
     def count_reads(text):
         reads = []

@@ -354,6 +354,7 @@ def test_search_is_always_exact_up_to_twelve_nodes() -> None:
     assert search.best_intersection().exact
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("nodes", "proven"), [(9, True), (12, True), (13, False)])
 def test_search_falls_back_to_exact_tables_for_up_to_twelve_nodes(
     monkeypatch: pytest.MonkeyPatch, nodes: int, *, proven: bool

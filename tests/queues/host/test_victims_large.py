@@ -246,6 +246,7 @@ def test_victims_are_allowed_and_no_random_attempt_is_better(seeds):
     assert results.keys() == {"best", "none"}, results
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", [245, 1109])
 def test_near_victims_are_found_if_the_saturation_rule_forbids_the_preferred_ones(seed):
     assert Case(seed).compare() == "best"

@@ -72,6 +72,7 @@ stage_slow() {
     copy_checkout pinfold
     copy_test_vectors
     unprivileged pinfold "PYTEST_ADDOPTS+=' ${WHEEL_TESTS[*]/#/--ignore=}' make test-long"
+    weighted tests .venv/bin/python -m pytest -q --long tests/comparison # the copy has no git history
 }
 
 stage_root() {

@@ -1,0 +1,1 @@
+"""Compares the placement decisions of two commits: `python -m tests.comparison --help`."""

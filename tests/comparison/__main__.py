@@ -1,0 +1,47 @@
+"""Compares generated placement decisions of the working tree with those of a commit.
+
+It prints the smallest example of each loss, and a table by measure. The exit status is 1 if trades.py does not list a loss.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import subprocess
+import sys
+from contextlib import ExitStack
+from tempfile import TemporaryDirectory
+
+from tests.comparison.report import compare, start_decider
+from tests.release.earlier import COMMITS, PREVIOUS
+from tests.systemd.cache import REPOSITORY
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.comparison", description=__doc__)
+    parser.add_argument("old", nargs="?", default=PREVIOUS, help="a commit or a release (default: %(default)s)")
+    parser.add_argument("new", nargs="?", help="a commit or a release to use instead of the working tree")
+    parser.add_argument("--seeds", nargs=2, type=int, default=(0, 140), metavar=("FIRST", "END"))
+    arguments = parser.parse_args()
+    logging.disable()
+    with ExitStack() as stack:
+        deciders = []
+        for name in filter(None, (arguments.old, arguments.new)):
+            archive = subprocess.run(
+                ["git", "archive", COMMITS.get(name, name), "agent"],
+                cwd=REPOSITORY,
+                stdout=subprocess.PIPE,
+                check=False,
+            )
+            if archive.returncode:
+                parser.error(f"{name} is neither a release nor a commit of this checkout")
+            tree = stack.enter_context(TemporaryDirectory())
+            subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
+            deciders.append(stack.enter_context(start_decider(tree)))
+        report = compare(range(*arguments.seeds), *deciders)
+    print(report)
+    return bool(report.unlisted)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

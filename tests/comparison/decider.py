@@ -1,0 +1,79 @@
+"""Makes one decision with whichever package `agent` is imported. As a program, it does so for each line of its input.
+
+It must also run with earlier releases, so a question consists of their stored formats and of plain values.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from functools import lru_cache
+from pathlib import Path
+from types import SimpleNamespace
+
+from agent.daemon.decide.state import NodeRules, StateManager
+from agent.formats.stored.state import decode, encode
+from agent.formats.workloads.pods import decode_pod
+from agent.model.podresources import NodeDevices
+from agent.model.quantity import Quantity
+from agent.model.resource_claims import ClaimedDevice, PodClaims
+from agent.node.state.files import FileOps
+from agent.policy.managers import policy_in_force, start
+from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.resize.state import Actuation
+from agent.replay.node import decode_config
+from agent.replay.runner import decode_machine
+
+NO_DISK = SimpleNamespace(path=Path("/nonexistent/pinfold_state"), files=FileOps(), save=lambda state: None)
+
+
+def to_masks(devices, *, claimed):
+    """devices: the NUMA node of each device, by resource or DRA driver. Only the name of a resource has a slash."""
+    return {name: tuple(1 << node for node in nodes) for name, nodes in devices.items() if ("/" not in name) == claimed}
+
+
+def decode_devices(inventory, assigned) -> NodeDevices:
+    pods, claims = {}, {}
+    for uid, containers in assigned.items():
+        claimed = []
+        for container, devices in containers.items():
+            if masks := to_masks(devices, claimed=False):
+                pods.setdefault(uid, {})[container] = masks
+            for driver in to_masks(devices, claimed=True):
+                for index, node in enumerate(devices[driver]):
+                    claimed.append(ClaimedDevice(driver, f"{container}-{index}", node, (container,)))
+        if claimed:
+            claims[uid] = PodClaims(tuple(claimed))
+    allocatable, claimable = to_masks(inventory, claimed=False), to_masks(inventory, claimed=True)
+    return NodeDevices(pods, allocatable, claims=claims, claimable=claimable)
+
+
+@lru_cache(maxsize=2)
+def start_managers(node):
+    machine, config = json.loads(node)
+    return start(decode_machine(machine), decode_config(config))
+
+
+def answer(question) -> str:
+    """Return the next state. The init containers of the pod `starting` have not finished."""
+    managers = start_managers(question["node"])
+    amounts = {name: Quantity.of(amount) for name, amount in question["allocatable"].items()}
+    capacity = NodeCapacity(amounts, amounts, has_kubelet=question["source"] == "kubelet")
+    rules = NodeRules(managers, capacity, policy_in_force(managers, managers.config))
+    agent = StateManager(NO_DISK, rules, decode(question["state"].encode()), stored=True)
+    source, starting = question["source"], question["starting"]
+    pods = map(decode_pod, question["pods"])
+    wanted = [DesiredPod(pod, source, running="" if pod.uid == starting else "app") for pod in pods]
+    agent.reconcile(Observation(wanted, devices=decode_devices(question["inventory"], question["devices"])))
+    agent.save_resize_results(Actuation())
+    if question["event"] == "repair":
+        agent.apply_repair()
+    return encode(agent.state).decode()
+
+
+if __name__ == "__main__":
+    logging.disable()
+    for line in sys.stdin:
+        print(json.dumps(answer(json.loads(line))), flush=True)

@@ -63,7 +63,8 @@ MAY_IMPORT = {
 LAYERS = {
     "policy": [
         "discovery feature_gates go_text migration peak pod_sources refusal startup_taint",
-        "cpumanager pods topologymanager",
+        "pods topologymanager",
+        "cpumanager",
         "host_units memorymanager node_fit",
         "managers",
         "avoidance eligibility grants",

@@ -6,13 +6,14 @@ A container without devices, or one that is larger than its devices' NUMA nodes,
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet, union
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.policy.allocation.locality import find_division
 from agent.policy.cpumanager.division import Division, grow_like, grow_slice, with_any_threads
+from agent.policy.cpumanager.node_choice import Anchors
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.managers import Managers
 
@@ -54,12 +55,23 @@ def find_demands(
     return dict(sorted(demands.items(), key=lambda item: (not item[1].division.gpus, len(item[1].division.gpus))))
 
 
+def within_pod(demands: Mapping[str, Demand], pod: Anchors) -> dict[str, Demand]:
+    """Return the demands of a pod's slices, which its memory and its NUMA nodes draw too."""
+    found = {}
+    for name, demand in demands.items():
+        own = demand.division.anchors
+        anchors = replace(own, memory=pod.memory, memory_groups=pod.memory_groups, pod=pod.pod)
+        found[name] = Demand(replace(demand.division, anchors=anchors), demand.total)
+    return found
+
+
 def serve_demands(
     manager: CPUManager, demands: Mapping[str, Demand], free: CPUSet, held: Mapping[str, CPUSet]
 ) -> dict[str, CPUSet]:
     """Return the cpusets of the demands, grown as far as `free` allows. Two of them can share a core.
 
-    All first get a core beside each GPU, then what else fits beside their devices, and only then other CPUs.
+    All first get a core beside each GPU, and then what else fits beside their GPUs. Those with other devices come next, and
+    only then the rest of those with GPUs.
     """
     free = (free & manager.topology.all) - manager.reserved - union(held.values())
     cpusets = {name: held.get(name, CPUSet()) for name in demands}
@@ -75,7 +87,7 @@ def serve_demands(
         bare = [region for region in demand.division.gpus if region & free and not region & cpusets[name]]
         add(name, union(bare), len(bare) * manager.topology.cpus_per_core)
     for name, demand in demands.items():
-        add(name, demand.division.local, demand.total)
+        add(name, union(demand.division.gpus) or free, demand.total)
     for name, demand in demands.items():
         add(name, free, demand.total)
     # Taking turns has scattered the cpusets over the caches, so only their sizes on each NUMA node are kept.
@@ -88,14 +100,14 @@ def serve_demands(
 def find_cpus_of_others(
     manager: CPUManager, demands: Mapping[str, Demand], free: CPUSet, held: Mapping[str, CPUSet], name: str, count: int
 ) -> CPUSet:
-    """Return the free CPUs that a container, which takes `count` more, must leave beside the devices of the others."""
+    """Return the free CPUs that a container, which takes `count` more, must leave to the others that have devices."""
     if not demands.keys() - {name}:
         return CPUSet()
     free = manager.usable(free - manager.reserved)
     needed = CPUSet()
     for other, cpus in serve_demands(manager, demands, free, held).items():
         if other != name:
-            needed |= cpus & free & demands[other].division.local
+            needed |= cpus & free
     for node in map(CPUSet, manager.topology.numa_masks.values()):
         if len((free & node) - needed) >= count:  # any choice leaves enough, so the kubelet's stands
             needed -= node

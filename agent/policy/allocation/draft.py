@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.derived import without_keys
@@ -15,18 +16,19 @@ from agent.model.pod import CPU, MEMORY, ContainerKind, Pod, most_at_once
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
 from agent.policy.allocation import locality
-from agent.policy.allocation.demands import count_slices, find_cpus_of_others, find_demands, serve_demands
+from agent.policy.allocation.demands import count_slices, find_cpus_of_others, find_demands, serve_demands, within_pod
 from agent.policy.allocation.misalignment import Situation, anchors, misalignment
 from agent.policy.allocation.result import MergeStep
 from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
-from agent.policy.cpumanager.division import grow_divided, grow_like
+from agent.policy.cpumanager.division import Division, grow_divided, grow_like
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers, PlacementHint
 from agent.policy.memorymanager.placement import check_page_sizes, has_free
-from agent.policy.peak import list_init_containers
+from agent.policy.memorymanager.static import release
+from agent.policy.peak import find_peak, list_init_containers
 from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityError
 from agent.policy.topologymanager.devices import numa_nodes_of_devices
 from agent.policy.topologymanager.hints import Hint, ProviderHints
@@ -58,6 +60,7 @@ class AdmissionDraft:
     kinds: Mapping[str, CPUSet] = field(default_factory=dict)
     numa_order: tuple[int, ...] = ()  # see `DeviceHints.order`
     devices: PodDevices | None = None  # see `DeviceHints.source`
+    pod_nodes: NodeMask = 0  # see `choose_pod_nodes`
 
     @property
     def shared_pool(self) -> CPUSet:
@@ -251,38 +254,77 @@ class AdmissionDraft:
         of_others = self._find_cpus_of_others(container, count)
         requests = self._core_requests(count, container) if searches else []
         forced = affinity.affinity.bit_count() if affinity.affinity and devices else 0
+        division = self._find_division(container, affinity)
 
         def choose(avoided: CPUSet) -> CPUSet:
             shared, own = free - of_others - avoided, reusable - of_others
-            if divided := self._pick_beside_devices(shared | own, count, affinity, container):
+            if division and (divided := self._pick_beside_devices(division, shared | own, count, affinity, container)):
                 return divided
             return cpu_static.allocate(
                 manager, shared, count, affinity.affinity, own, min_numa_nodes=forced, requests=requests
             )
 
         try:
-            return leave_room(self.managers, self.devices, container, self.shared_pool, affinity, choose)
+            return leave_room(self.managers, self.devices, container, self.shared_pool, affinity, choose, division)
         except NotEnoughCPUs as error:
             taken = count - error.requested  # the kubelet's text omits the CPUs that were found within the affinity
             note = f"; in total: requested={count}, available={error.available + taken}" if taken else ""
             raise AllocationError(str(error), hint=error.hint, note=note, shortage=Shortage()) from error
 
-    def _pick_beside_devices(self, free: CPUSet, count: int, affinity: Hint, container: str) -> CPUSet | None:
-        """Return None if the merged hint decides. A preferred one still limits the NUMA nodes."""
-        manager = self.managers.cpu
-        assert manager is not None
-        nodes = affinity.affinity or 0
-        if affinity.preferred and nodes.bit_count() < 2:
+    def choose_pod_nodes(self, affinity: Hint) -> None:
+        """In scope pod, choose the NUMA nodes of a pod with devices once, for its app containers and sidecars together."""
+        if len(self.pod.containers) < 2 or (division := self._find_division("", affinity)) is None:
+            return
+        counts = without_keys(exclusive_requests(self.pod, self.managers.gates).cpus, list_init_containers(self.pod))
+        free = self.shared & union(self.kinds.values()) if self.kinds else self.shared
+
+        def choose(avoided: CPUSet) -> CPUSet:
+            return self._pick_beside_devices(division, free - avoided, sum(counts.values()), affinity, "") or CPUSet()
+
+        if counts:
+            cpus = leave_room(self.managers, self.devices, "", self.shared_pool, affinity, choose, division)
+            self.pod_nodes = cpu_static.numa_nodes_of(self.managers.machine.topology, cpus) or 0
+
+    def _find_division(self, container: str, affinity: Hint) -> Division | None:
+        """Return where the CPUs of a container, or of the pod (""), belong; None if the merged hint decides."""
+        if affinity.preferred and (affinity.affinity or 0).bit_count() < 2:
             return None
         if (division := locality.find_division(self.managers, self.devices, container)) is None:
             return None
+        anchors = replace(division.anchors, pod=self.pod_nodes, memory_groups=self._list_memory_groups(container))
+        return replace(division, anchors=anchors)
+
+    def _list_memory_groups(self, container: str) -> tuple[NodeMask, ...]:
+        """Return where the memory can be pinned. That of the pod's earlier containers can join it (`extend_memory`)."""
+        if self.managers.memory is None:
+            return ()
+        requests = exclusive_requests(self.pod, self.managers.gates)
+        if not container:
+            request = requests.pod_memory or find_peak(self.pod, {}, requests.memory).memory
+            return locality.list_memory_groups(self.machine, request, {})
+        request = requests.memory.get(container, {})
+        groups = locality.list_memory_groups(self.machine, request, self.memory_reuse)
+        if earlier := tuple(chain(*self.memory.values())):
+            so_far = {name: requests.memory[name] for name in (*self.memory, container) if name in requests.memory}
+            together = find_peak(self.pod, {}, so_far).memory
+            groups += locality.list_memory_groups(release(self.machine, earlier), together, {})
+        return groups
+
+    def _pick_beside_devices(
+        self, division: Division, free: CPUSet, count: int, affinity: Hint, container: str
+    ) -> CPUSet | None:
+        """Return None if the free cores do not add up to `count`. A preferred hint limits the NUMA nodes."""
+        manager = self.managers.cpu
+        assert manager is not None
         if affinity.preferred:
-            free &= cpu_static.affine_cpus(manager, nodes)
+            free &= cpu_static.affine_cpus(manager, affinity.affinity or 0)
         held = CPUSet()
         if not container:  # the slices of a pod-level allocation need room beside their own devices
             sizes = count_slices(self.pod, exclusive_requests(self.pod, self.managers.gates).cpus, count)
             demands = find_demands(self.managers, self.devices, self.pod, sizes)
-            if any(demand.division != division for demand in demands.values()):
+            of_pod = division.gpus, division.others
+            if any((demand.division.gpus, demand.division.others) != of_pod for demand in demands.values()):
+                demands = within_pod(demands, division.anchors)
                 slices = serve_demands(manager, demands, manager.usable(free - manager.reserved), {})
                 held = grow_like(manager, union(slices.values()), [free], held, count)
         return grow_divided(manager, division, free, held, count)
@@ -296,17 +338,16 @@ class AdmissionDraft:
         nodes = merged.affinity
         has_moved = bool(own) and not merged.preferred
         if has_moved:
-            gpu_nodes = locality.find_gpu_nodes(machine, own)
-            nodes = cpu_static.numa_nodes_of(machine.topology, cpus) or gpu_nodes
-            if not gpu_nodes and merged.affinity == numa_nodes_of_devices(own):
-                nodes |= merged.affinity  # a NIC uses local buffers even without local CPUs
+            nodes = cpu_static.numa_nodes_of(machine.topology, cpus) or self.pod_nodes
+            nodes = nodes or locality.find_gpu_nodes(machine, own)
+            if not nodes and merged.affinity == numa_nodes_of_devices(own):
+                nodes = merged.affinity
         if managers.memory is not None and request:
             nodes = locality.find_memory_group(managers, self.devices, nodes)
             # A hint that is not preferred can be a part of a divided pod's group, which the kubelet would break up.
             groups = {state.cells for state in self.machine.values() if state.assignments and state.cells & nodes}
             if has_moved or nodes != merged.affinity or groups - {nodes}:
-                ranked = locality.rank_numa_nodes(machine, own) or machine.numa_nodes
-                order = [node for node in ranked if machine.nodes_with_memory >> node & 1]
+                order = locality.order_for_memory(machine, own, cpus)
                 nodes = locality.choose_memory_nodes(self.machine, request, self.memory_reuse, nodes, order)
         if not nodes or (nodes == merged.affinity and not has_moved):
             return merged

@@ -1,4 +1,4 @@
-"""Extends the pinned memory of a container with GPUs to the NUMA nodes of its CPUs. No page has to move for that."""
+"""Extends the pinned memory of a container with devices to the NUMA nodes of its CPUs. No page has to move for that."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, Grants, MemoryState, nodes_of
-from agent.policy.allocation.locality import find_gpu_nodes
+from agent.policy.allocation.locality import find_followed_devices
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import best_memory_hint
@@ -29,10 +29,10 @@ def extend_memory(
         cpus = grants.cpu.pod_entries.get(uid) or grants.cpu.entries.get(uid, {}).get(name, CPUSet())
         return numa_nodes_of(machine.topology, cpus) or 0
 
-    for name, own in sorted(devices.containers.items()):
+    for name in sorted(devices.containers):
         held = nodes_of(memory.entries.get(uid, {}).get(name, ()))
         missing = find_cpu_nodes(name) & machine.nodes_with_memory & ~held
-        if held and missing and find_gpu_nodes(machine, own):
+        if held and missing and find_followed_devices(managers, devices, name):
             memory = _form_group(memory, uid, held | missing)
     if memory is grants.memory:
         return grants, {}

@@ -6,14 +6,16 @@ that is not preferred says nothing about them: it has the lowest IDs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 
-from agent.model.accelerators import select_accelerators
+from agent.model.accelerators import is_accelerator, select_accelerators
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union, union_of
 from agent.model.device_counts import combine_devices, count_by_nodes
 from agent.model.machine import Machine
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.policy.cpumanager.division import Division
+from agent.policy.cpumanager.node_choice import Anchors
 from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import best_memory_hint
@@ -21,6 +23,7 @@ from agent.policy.memorymanager.static import MachineState, Request, Reusable
 from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
 from agent.policy.topologymanager.distances import numa_distances
 from agent.policy.topologymanager.options import TopologyScope
+from agent.policy.topologymanager.providers import memory_family
 
 
 def find_followed_devices(managers: Managers, devices: PodDevices | None, container: str) -> DeviceNodes:
@@ -46,18 +49,23 @@ def find_gpu_nodes(machine: Machine, devices: DeviceNodes) -> NodeMask:
 def rank_numa_nodes(machine: Machine, devices: DeviceNodes) -> dict[int, tuple[int, ...]]:
     """Return a key for each NUMA node, best first: those of the GPUs, those of the other devices, and then the nearest."""
     beside = numa_nodes_of_devices(devices) & machine.numa_mask
-    if not beside:
-        return {}
-    topology = machine.topology
-    center = find_gpu_nodes(machine, devices) or beside
+    ranks: dict[int, tuple[int, ...]] = {}
+    for node, (lacks_cpus, *nearness) in rank_around(machine, find_gpu_nodes(machine, devices) or beside).items():
+        ranks[node] = (lacks_cpus, not beside >> node & 1, *nearness)
+    return dict(sorted(ranks.items(), key=lambda item: item[1]))
+
+
+def rank_around(machine: Machine, center: NodeMask) -> dict[int, tuple[int, ...]]:
+    """Return a key for each NUMA node: whether it lacks CPUs, its distance from `center`, and whether it is in another socket."""
+    topology, center = machine.topology, center & machine.numa_mask
     center_cpus = union_of(topology.numa_masks.get(node, 0) for node in node_ids(center))
     sockets = union_of(mask for mask in topology.socket_masks.values() if mask & center_cpus)
     distances = numa_distances(machine.numa_mask, machine.distances)
     ranks: dict[int, tuple[int, ...]] = {}
-    for node in machine.numa_nodes:
+    for node in machine.numa_nodes if center else ():
         cpus = topology.numa_masks.get(node, 0)
-        ranks[node] = (not cpus, not beside >> node & 1, distances.to_nearest(node, center), not cpus & sockets)
-    return dict(sorted(ranks.items(), key=lambda item: item[1]))
+        ranks[node] = (not cpus, distances.to_nearest(node, center), not cpus & sockets)
+    return ranks
 
 
 def find_division(managers: Managers, devices: PodDevices | None, container: str) -> Division | None:
@@ -78,7 +86,35 @@ def find_division(managers: Managers, devices: PodDevices | None, container: str
     for node, rank in rank_numa_nodes(managers.machine, own).items():
         if cpus := cpus_of_numa_nodes(manager, 1 << node) - union(gpus):
             others[rank] = others.get(rank, CPUSet()) | cpus
-    return Division(gpus, tuple(others.values()))
+    machine = managers.machine
+    other_devices = combine_devices(masks for name, masks in own.items() if not is_accelerator(name))
+    anchors = Anchors(
+        numa_distances(machine.numa_mask, machine.distances),
+        {numa_nodes_of(manager.topology, region) or 0: count for region, count in gpus.items()},
+        _count_on_machine(machine, other_devices.counts),
+    )
+    return Division(anchors, gpus, tuple(others.values()))
+
+
+def without_devices(machine: Machine) -> Division:
+    """Return the division of a cpuset that no device draws anywhere."""
+    return Division(Anchors(numa_distances(machine.numa_mask, machine.distances)))
+
+
+def _count_on_machine(machine: Machine, counts: Mapping[NodeMask, int]) -> dict[NodeMask, int]:
+    found = Counter[NodeMask]()
+    for mask, count in counts.items():
+        if mask & machine.numa_mask:
+            found[mask & machine.numa_mask] += count
+    return found
+
+
+def list_memory_groups(memory: MachineState, request: Request, reusable: Reusable) -> tuple[NodeMask, ...]:
+    """Return the largest sets of NUMA nodes with room for the request: each existing group, and the nodes that are in none."""
+    family = memory_family(memory, request, reusable) if request else None
+    if family is None:
+        return ()
+    return (*family.others, family.nodes) if family.is_open() else family.others
 
 
 def find_memory_group(managers: Managers, devices: PodDevices, nodes: NodeMask) -> NodeMask:
@@ -95,6 +131,20 @@ def find_memory_group(managers: Managers, devices: PodDevices, nodes: NodeMask) 
         if group & nodes and len(select_accelerators(own).counts) > 1:
             nodes |= group
     return nodes
+
+
+def order_for_memory(machine: Machine, devices: DeviceNodes, cpus: CPUSet) -> list[int]:
+    """Return the NUMA nodes that have memory, best first: beside the GPUs, beside most of the CPUs, and then the nearest."""
+    ranks = rank_numa_nodes(machine, devices)
+    gpu_nodes, cpu_nodes = find_gpu_nodes(machine, devices), numa_nodes_of(machine.topology, cpus)
+    distances = numa_distances(machine.numa_mask, machine.distances)
+
+    def rank(node: int) -> tuple[int, ...]:
+        count = (cpus.mask & machine.topology.numa_masks.get(node, 0)).bit_count()
+        distance = distances.to_nearest(node, cpu_nodes) if cpu_nodes else 0
+        return not (count and gpu_nodes >> node & 1), -count, distance, *ranks.get(node, ())
+
+    return sorted(node_ids(machine.nodes_with_memory), key=rank)
 
 
 def choose_memory_nodes(

@@ -17,7 +17,7 @@ from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft, find_prediction
 from agent.policy.allocation.gpu_memory import extend_memory
-from agent.policy.allocation.locality import sort_by_devices
+from agent.policy.allocation.locality import find_followed_devices, sort_by_devices
 from agent.policy.allocation.pod_level import admit_pod_level
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.avoidance import avoid_confined_cpus
@@ -29,7 +29,7 @@ from agent.policy.cpumanager.isolated import (
     generate_single_pool_assignments,
 )
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.grants import holds
+from agent.policy.grants import holds, release_surplus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.placement import allocate_memory
@@ -89,12 +89,18 @@ def _admit_beside_devices(
     )
     if not can_differ or not managers.follows_devices:
         return _admit_in_any_order(managers, grants, pod, asked, hints_alone)
-    beside = _admit_in_any_order(managers, grants, pod, asked, devices)
-    if beside.admitted and not is_strict:
-        after, affinities = extend_memory(managers, beside.grants, pod.uid, source)
-        return replace(beside, grants=after, affinities={**beside.affinities, **affinities})
-    plain = _admit_in_any_order(managers, grants, pod, asked, hints_alone)
-    return beside if beside.admitted and plain.admitted else plain
+    result = _admit_in_any_order(managers, grants, pod, asked, devices)
+    if not result.admitted or is_strict:
+        plain = _admit_in_any_order(managers, grants, pod, asked, hints_alone)
+        result = result if result.admitted and plain.admitted else plain
+    if not result.admitted:
+        return result
+    after = result.grants
+    could_split_cores = managers.cpu is not None and managers.cpu.allocates_uneven_cores
+    if find_followed_devices(managers, source, "") and not could_split_cores:
+        after = release_surplus(managers, after, pod)  # moves the init containers onto the CPUs of the others
+    after, affinities = extend_memory(managers, after, pod.uid, source)
+    return replace(result, grants=after, affinities={**result.affinities, **affinities})
 
 
 def _admit_in_any_order(
@@ -252,6 +258,7 @@ def _admit_in_pod_scope(draft: AdmissionDraft, requests: ExclusiveRequests, devi
     request = peak.memory if requests.memory else None
     providers = [devices.pod, draft.cpu_provider(peak.cpus, counts=requests.cpus), draft.memory_provider(request)]
     affinity = draft.merge("", providers, {"cpu": peak.cpus, **peak.memory}, NO_LOCALITY)
+    draft.choose_pod_nodes(affinity)
     for container in pod.containers:
         draft.affinities[container.name] = affinity
         _allocate_for_container(draft, container, requests, affinity, devices)

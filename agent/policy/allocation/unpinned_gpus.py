@@ -8,12 +8,12 @@ from contextlib import suppress
 from math import ceil
 
 from agent.model.accelerators import is_accelerator, select_accelerators
-from agent.model.cpuset import CPUSet, node_ids, union
+from agent.model.cpuset import CPUSet, node_ids, union, union_of
 from agent.model.device_counts import CountedDevices, count_by_nodes, select_devices
 from agent.model.pod import CPU, Container, ContainerKind, Pod
 from agent.model.podresources import DeviceNodes, PodDevices, UnpinnedCPUs
 from agent.model.state import Grants
-from agent.policy.allocation.locality import find_division
+from agent.policy.allocation.locality import find_division, without_devices
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.division import Division
 from agent.policy.cpumanager.static import CPUManager, affine_cpus, cpus_of_numa_nodes
@@ -71,18 +71,20 @@ def leave_room(
     pool: CPUSet,
     affinity: Hint | None,
     choose: Callable[[CPUSet], CPUSet],
+    division: Division | None = None,
 ) -> CPUSet:
     """Return the usual cpuset of a container, or of the pod (""), or an equally good one that leaves unpinned pods more.
 
     pool: the CPUs that are in the shared pool afterwards, unless they are chosen.
     choose: returns the cpuset, given the CPUs to avoid. Its errors are raised only for the usual one.
+    division: the one that `choose` follows, if it has more than the devices.
     """
     usual = choose(CPUSet())
     manager = managers.cpu
     if manager is None or devices is None or not devices.unpinned or not managers.follows_devices:
         return usual
     pool -= manager.reserved | manager.isolated
-    division = find_division(managers, devices, container) or Division({}, ())
+    division = division or find_division(managers, devices, container) or without_devices(managers.machine)
     needs = {}
     for node, count in devices.unpinned.items():
         local = pool & cpus_of_numa_nodes(manager, 1 << node)
@@ -109,6 +111,8 @@ def leave_room(
 
 def _is_as_good(manager: CPUManager, division: Division, affinity: Hint | None, other: CPUSet, usual: CPUSet) -> bool:
     regions = [manager.topology.all, *division.gpus, *division.others]
+    memory = division.anchors.memory, union_of(division.anchors.memory_groups)
+    regions += [cpus_of_numa_nodes(manager, nodes) for nodes in memory]
     has_devices = bool(division.gpus or division.others)
     if affinity is not None and affinity.affinity and (affinity.preferred or not has_devices):
         regions.append(affine_cpus(manager, affinity.affinity))

@@ -21,7 +21,8 @@ An allocation takes these steps:
 | which of those CPUs | assignment.py, `take_cpus`; balance.py for `distribute-cpus-across-numa` |
 | if that splits one of several uneven cores, a second attempt | whole_cores.py |
 | a resize | growth.py |
-| with devices, how many CPUs on which NUMA node | division.py |
+| in a resize or with devices, which NUMA nodes | node_choice.py |
+| how many CPUs on each of those | division.py |
 
 Rules and their sources (kubelet cm/cpumanager, KEP-3570):
 

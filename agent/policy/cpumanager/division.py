@@ -1,18 +1,19 @@
 """Divides a cpuset among the NUMA nodes of its devices: 40 CPUs for 4 + 4 GPUs give 20 on each node.
 
-`count_by_region` decides how many CPUs go where, for admissions, resizes and repairs. The kubelet's algorithm then chooses the
-CPUs within each region.
+`count_by_region` decides how many CPUs go where, for admissions, resizes and repairs, on the NUMA nodes that node_choice.py has
+chosen. The kubelet's algorithm then chooses the CPUs within each region.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
-from agent.model.cpuset import CPUSet, union
+from agent.model.cpuset import CPUSet, bits, union, union_of
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.growth import grow, shrink, with_held_siblings
-from agent.policy.cpumanager.static import CPUManager
+from agent.policy.cpumanager.node_choice import Anchors, choose_nodes, is_spread_evenly, limit_to_fewest_sockets
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes
 from agent.policy.refusal import SMTAlignmentError
 
 
@@ -20,8 +21,9 @@ from agent.policy.refusal import SMTAlignmentError
 class Division:
     """Where the CPUs of a container, or of a pod, belong. The regions are disjoint, and consist of whole NUMA nodes."""
 
-    gpus: Mapping[CPUSet, int]  # the regions that have its GPUs, and how many
-    others: tuple[CPUSet, ...]  # the rest of the machine: first beside its other devices, then by distance
+    anchors: Anchors
+    gpus: Mapping[CPUSet, int] = field(default_factory=dict)  # the regions that have its GPUs, and how many
+    others: tuple[CPUSet, ...] = ()  # the rest of the machine: first beside its other devices, then by distance
 
     @property
     def local(self) -> CPUSet:
@@ -34,11 +36,19 @@ def count_by_region(
 ) -> dict[CPUSet, int] | None:
     """Return the CPUs in each region after `held` has grown to `total`; None if the free cores do not add up to that.
 
-    The next core goes to the region with the fewest CPUs per GPU. If none of those has room, it goes to the nearest other one.
+    The next core goes to the region with the fewest CPUs per GPU. If none of those has room, it goes to the first other one.
+    With `distribute-cpus-across-numa`, the next CPU goes to the NUMA node that has the fewest.
     """
-    gpus = division.gpus
-    counts = {region: len(held & region) for region in (*gpus, *division.others)}
+    in_order = choose_nodes(manager, division.anchors, free, held, total)
+    weights, is_even = division.gpus, is_spread_evenly(manager, division.anchors, union_of(in_order))
+    regions = [*weights, *(cpus_of_numa_nodes(manager, nodes) - union(weights) for nodes in in_order)]
+    if is_even:
+        regions = [cpus_of_numa_nodes(manager, 1 << node) for nodes in in_order for node in bits(nodes)]
+        weights = dict.fromkeys(regions, 1)
+    counts = {region: len(held & region) for region in regions}
     cores = {region: _list_core_sizes(manager, free & region, held) for region in counts}
+    if is_even and not manager.options.full_pcpus_only:
+        cores = {region: [1] * len(free & region) for region in counts}
     missing = total - len(held)
     while missing > 0:
         for sizes in cores.values():
@@ -47,8 +57,8 @@ def count_by_region(
         with_room = [region for region in counts if cores[region]]
         if not with_room:
             return None
-        beside_gpus = [region for region in with_room if region in gpus]
-        chosen = min(beside_gpus, key=lambda own: (counts[own] / gpus[own], -gpus[own]), default=with_room[0])
+        weighted = [region for region in with_room if region in weights]
+        chosen = min(weighted, key=lambda own: (counts[own] / weights[own], -weights[own]), default=with_room[0])
         size = min(cores[chosen].pop(), missing)
         counts[chosen] += size
         missing -= size
@@ -64,21 +74,36 @@ def _list_core_sizes(manager: CPUManager, free: CPUSet, held: CPUSet) -> list[in
 
 def grow_divided(manager: CPUManager, division: Division, free: CPUSet, held: CPUSet, total: int) -> CPUSet | None:
     """Grow a cpuset, which may be empty, to `total` CPUs; None if they are not free, or do not make whole cores."""
-    manager = replace(manager, searches_cores=manager.allocates_uneven_cores)
     free = manager.usable(free - manager.reserved - held)
     counts = count_by_region(manager, division, free, held, total)
     if counts is None:
         return None
     for region, count in counts.items():
-        own = held & region
-        if count > len(own):
-            pool = free & region if own else _narrow_to_one_node(manager, free & region, count)
-            try:
-                held |= grow(manager, pool, own, count - len(own), None)
-            except SMTAlignmentError:
+        if count > len(own := held & region):
+            grown = _grow_within(manager, _narrow(manager, division, free & region, own, count), own, count)
+            if grown is None:
                 return None
+            held |= grown
     online = held & manager.topology.all
     return held if manager.usable(online) == online else None
+
+
+def _grow_within(manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> CPUSet | None:
+    """Grow a cpuset by the kubelet's algorithm; None if the free cores do not add up to `total`."""
+    try:
+        return grow(
+            replace(manager, searches_cores=manager.allocates_uneven_cores), free, held, total - len(held), None
+        )
+    except SMTAlignmentError:
+        return None
+
+
+def _narrow(manager: CPUManager, division: Division, free: CPUSet, held: CPUSet, total: int) -> CPUSet:
+    """Return the free CPUs that one region needs. A GPU can have several NUMA nodes, and a node several sockets."""
+    if any(mask.bit_count() > 1 for mask in division.anchors.gpus):
+        nodes = choose_nodes(manager, replace(division.anchors, gpus={}), free, held, total)
+        free &= cpus_of_numa_nodes(manager, union_of(nodes))
+    return limit_to_fewest_sockets(manager, division.anchors, free, held, total - len(held))
 
 
 def grow_slice(manager: CPUManager, division: Division, free: CPUSet, held: CPUSet, total: int) -> CPUSet | None:
@@ -106,14 +131,8 @@ def grow_like(manager: CPUManager, model: CPUSet, pools: Sequence[CPUSet], held:
             room = manager.usable((pool & node) - held - manager.reserved)
             count = min(wanted - len(own), len(room), most - len(held))
             if count > 0:
-                held |= grow_divided(manager, Division({}, (node,)), room, own, len(own) + count) or own
+                held |= _grow_within(manager, room, own, len(own) + count) or own
     return held
-
-
-def _narrow_to_one_node(manager: CPUManager, free: CPUSet, count: int) -> CPUSet:
-    """Return the free CPUs of the fullest NUMA node that has enough, or else all of them."""
-    by_node = [free & CPUSet(mask) for mask in manager.topology.numa_masks.values()]
-    return min((cpus for cpus in by_node if len(cpus) >= count), key=len, default=free)
 
 
 def shrink_divided(
@@ -128,7 +147,9 @@ def shrink_divided(
         return None
     try:
         for region, count in counts.items():
-            kept |= shrink(manager, (kept | spare) & region, kept, count, preferred=preferred)
+            own = kept & region
+            candidates = own | _narrow(manager, division, spare & region, own, count)
+            kept |= shrink(manager, candidates, kept, count, preferred=preferred)
     except (NotEnoughCPUs, SMTAlignmentError):
         return None
     return kept

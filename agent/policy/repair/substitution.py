@@ -7,7 +7,7 @@ containers share with others. This needs only the allocation, so it also works f
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -16,7 +16,7 @@ from agent.model.derived import without_keys
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, ResourceRequirements
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.quantity import Quantity
-from agent.model.state import CPUState, FirstGrant, Grants, PodRecord, State, nodes_of
+from agent.model.state import CPUState, FirstGrant, Grants, MemoryState, PodRecord, State, nodes_of
 from agent.policy.allocation.demands import POD_SHARED_POOL, choose_slices, find_demands, serve_demands
 from agent.policy.allocation.locality import find_followed_devices, find_gpu_nodes
 from agent.policy.cpumanager.division import grow_like
@@ -29,6 +29,7 @@ from agent.policy.pods.cpu_preferences import granted_preferences, with_granted
 from agent.policy.preferences import with_whole_cores
 from agent.policy.resize.granted import as_best_effort, list_without_narrow_core
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_freely
+from agent.policy.topologymanager.options import TopologyScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +45,7 @@ class _Part:
     devices: PodDevices  # those of the whole pod
     followed: DeviceNodes
     slices: Mapping[str, CPUSet]  # of a pod-level cpuset, with the pod shared pool
+    memory: MemoryState  # the node's, in which this part's blocks are the pod's only ones
 
     @property
     def manager(self) -> CPUManager:
@@ -87,9 +89,8 @@ def replace_cpus(
             work = _refill(work, part, beside)
     for part in in_order:
         work = _refill(work, part, cpus_of_numa_nodes(manager, part.home))
-    for part in in_order:
-        if may_spread and part.may_spread:
-            work = _refill(work, part, manager.topology.all)
+    for own in parts.values() if may_spread else ():
+        work = _spread(work, [part for part in own if part.may_spread])
     for uid, own in parts.items():
         substitutes: dict[int, int | None] = {}
         for part in own:
@@ -124,7 +125,8 @@ def _divide(managers: Managers, state: State, uid: str, devices: PodDevices) -> 
         if not managers.topology.name.is_strict:
             home |= find_gpu_nodes(managers.machine, followed)
         if cpus - seen:
-            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init, devices, followed, slices)
+            own = MemoryState(grants.memory.machine, {uid: {name: memory}})
+            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init, devices, followed, slices, own)
         seen |= cpus
 
 
@@ -142,6 +144,25 @@ def _find_cpus_beside_devices(work: CPUState, part: _Part) -> CPUSet:
     kept = {name: cpus & held for name, cpus in before.items()}
     slices = serve_demands(manager, demands, manager.usable(free - manager.reserved), kept)
     return grow_like(manager, held | union(slices.values()), [free], held, len(part.cpus))
+
+
+def _spread(work: CPUState, parts: Sequence[_Part]) -> CPUState:
+    """Refill the parts of one pod from further NUMA nodes. In scope pod, those are chosen once, for all parts together."""
+    if not parts:
+        return work
+    first = parts[0]
+    managers, uid, topology = first.managers, first.pod.uid, first.manager.topology
+    regions = [topology.all]
+    if len(parts) > 1 and managers.effective_scope is TopologyScope.POD:
+        followed = find_followed_devices(managers, first.devices, "")
+        whole = replace(first, cpus=union(part.cpus for part in parts), followed=followed)
+        joined = replace(work, entries={**work.entries, uid: {whole.name: union(part.held(work) for part in parts)}})
+        nodes = numa_nodes_of(topology, whole.held(_refill(joined, whole, topology.all))) or 0
+        regions.insert(0, cpus_of_numa_nodes(first.manager, nodes))
+    for region in regions:
+        for part in parts:
+            work = _refill(work, part, region)
+    return work
 
 
 def _refill(work: CPUState, part: _Part, region: CPUSet) -> CPUState:
@@ -178,7 +199,7 @@ def _resize(work: CPUState, part: _Part, count: int, region: CPUSet) -> CPUState
     requests = replace(exclusive_requests(pod, managers.gates), memory={})
     devices = PodDevices({part.name: part.followed}, unpinned=part.devices.unpinned)
     return resize_freely(
-        managers, Grants(work), FirstGrant(), requests, with_granted(pod, wanted), devices, region=region
+        managers, Grants(work, part.memory), FirstGrant(), requests, with_granted(pod, wanted), devices, region=region
     ).grants.cpu
 
 

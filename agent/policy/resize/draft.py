@@ -2,35 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Self
 
-from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of
+from agent.model.cpuset import CPUSet, NodeMask, node_mask, union, union_of
+from agent.model.derived import without_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_of
 from agent.policy.allocation.demands import find_cpus_of_others, find_demands
-from agent.policy.allocation.locality import find_division, find_followed_devices, rank_by_devices, rank_numa_nodes
+from agent.policy.allocation.locality import find_followed_devices, rank_around, rank_numa_nodes
 from agent.policy.allocation.scopes import NO_LOCALITY, UNALIGNED
 from agent.policy.allocation.unpinned_gpus import leave_room
-from agent.policy.cpumanager.division import grow_divided, shrink_divided
+from agent.policy.cpumanager.assignment import NotEnoughCPUs
+from agent.policy.cpumanager.division import Division, grow_divided, shrink_divided
 from agent.policy.cpumanager.growth import grow, shrink
 from agent.policy.cpumanager.isolated import peak_cpu_demand_by_pool
-from agent.policy.cpumanager.static import affine_cpus, check_physical_cpus, cpus_of_numa_nodes
+from agent.policy.cpumanager.static import affine_cpus, check_physical_cpus, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import growth_hints, replace_blocks, staying_hints
 from agent.policy.memorymanager.placement import has_free
-from agent.policy.peak import Peak, find_peak
-from agent.policy.refusal import TopologyAffinityError
+from agent.policy.peak import Peak, find_peak, list_init_containers
+from agent.policy.refusal import SMTAlignmentError, TopologyAffinityError
+from agent.policy.resize.anchors import PinnedMemory, find_resize_division
 from agent.policy.topologymanager.devices import device_hints
-from agent.policy.topologymanager.distances import numa_distances
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import merge
+from agent.policy.topologymanager.options import TopologyScope
 from agent.policy.topologymanager.providers import cpu_hints, filter_cpu_hints
 
 
@@ -55,6 +59,7 @@ class ResizeDraft:
     is_partial: bool = False  # `asked` is only a part of the pod's request, so its containers' slices may not all fit
     region: CPUSet | None = None  # for a repair: the only CPUs that may be added, all of one pool
     memory_before: Mapping[str, Blocks] = field(default_factory=dict)  # `memory` at the start of the attempt
+    pod_nodes: NodeMask = 0  # in scope pod: the NUMA nodes for the increases of all containers
 
     @classmethod
     def of(cls, managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod) -> Self:
@@ -99,36 +104,45 @@ class ResizeDraft:
     def shrunk(self, held: CPUSet, first: CPUSet, total: int, container: str = "") -> CPUSet:
         """Shrink a cpuset to `total` CPUs, and return the result. The removed CPUs are not yet returned to the shared pool.
 
-        What remains is divided like the GPUs. Apart from that, the CPUs that are closest to the memory and the devices are
-        kept, and among them those of the initial allocation.
+        What remains is chosen from the cpuset by the rule for an increase. Among equally good CPUs, those of the initial
+        allocation are kept.
 
         first: the CPUs that must be kept.
         container: the container's name, or "" for the whole pod.
         """
-        manager, machine = self.managers.cpu, self.managers.machine
+        manager = self.managers.cpu
         assert manager is not None
-        by_container = self.devices.containers if self.devices is not None else {}
-        own = [held for name, held in by_container.items() if container in ("", name)]
-        devices = sorted({mask & machine.numa_mask for each in own for masks in each.values() for mask in masks} - {0})
-        memory = nodes_of(self.memory.get(container) or self.pod_memory or ()) & machine.numa_mask
-        distances = numa_distances(machine.numa_mask, machine.distances)
-        by_distance: dict[int, CPUSet] = {}
-        for node in node_ids(machine.numa_mask):
-            distance = sum(distances.to_nearest(node, mask) for mask in (*devices, memory) if mask)
-            by_distance[distance] = by_distance.get(distance, CPUSet()) | cpus_of_numa_nodes(manager, 1 << node)
         initial = (self.initial.cpus.get(container) if container else self.initial.pod_cpus) or CPUSet()
-        division = find_division(self.managers, self.devices, container)
+        division = self.find_division(container)
+        others = CPUSet()
+        if container and self.managers.effective_scope is TopologyScope.POD:
+            others = union(without_keys(self.cpus, [container, *list_init_containers(self.pod)]).values())
+        pod_nodes = numa_nodes_of(manager.topology, others) or 0
+        division = replace(division, anchors=replace(division.anchors, pod=pod_nodes, kept=initial & held or held))
 
         def choose(avoided: CPUSet) -> CPUSet:
-            preferred: list[CPUSet] = []
-            for _, cpus in sorted(by_distance.items()):
-                preferred += dict.fromkeys([(cpus & initial) - avoided, cpus - avoided, cpus])
-            divided = None
-            if division is not None and division.gpus:
-                divided = shrink_divided(manager, division, held, first, total, preferred)
-            return divided or shrink(manager, held, first, total, preferred=preferred)
+            preferred = [initial - avoided, held - avoided, held]
+            for candidates in dict.fromkeys([held - (avoided - first), held]):
+                if divided := shrink_divided(manager, division, candidates, first, total, preferred):
+                    return divided
+            return shrink(manager, held, first, total, preferred=preferred)
 
-        return leave_room(self.managers, self.devices, container, self.shared | held, None, choose)
+        return leave_room(self.managers, self.devices, container, self.shared | held, None, choose, division)
+
+    def find_division(self, container: str, affinity: Hint = UNALIGNED) -> Division:
+        """Return where the CPUs of a container, or of the pod (""), belong. `affinity` is the merged hint of an increase."""
+        memory = self._describe_memory(container)
+        division = find_resize_division(self.managers, self.devices, container, memory, affinity.affinity or 0)
+        return replace(division, anchors=replace(division.anchors, pod=self.pod_nodes))
+
+    def _describe_memory(self, container: str) -> PinnedMemory:
+        """Return the memory of a container, or of the pod (""). A pod-level allocation has that of all its containers."""
+        if self.pod_memory is not None:
+            return PinnedMemory(self.machine, self.pod_memory, self.pod_memory, self.asked.pod_memory or {})
+        of_pod = tuple(chain(*self.memory.values()))
+        if not container:
+            return PinnedMemory(self.machine, of_pod, of_pod, self.peak.memory)
+        return PinnedMemory(self.machine, self.memory.get(container, ()), of_pod, self.asked.memory.get(container, {}))
 
     def give_back(self, cpus: CPUSet) -> None:
         """Release `cpus` to the shared pool, except those that are still allocated to the pod or its containers."""
@@ -142,29 +156,41 @@ class ResizeDraft:
         container: the container's name, or "" for the whole pod.
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
-        assert self.managers.cpu is not None
-        pool = self.managers.cpu.cpu_pool_for_resize(held) if self.region is None else self.region
-        free = (self.shared | self.idle) & pool
-        if self.managers.cpu.options.full_pcpus_only:  # threads of its own cores may have come back online
-            siblings = (self.managers.cpu.topology.whole_cores_of(held) & free) - self.managers.cpu.reserved
-            if len(held | siblings) <= total:
-                held |= siblings
-        check_physical_cpus(self.managers.cpu, free, total - len(held), held=len(held))
-        later = [each for each in self._pending_increases(held) if each.pool == pool]
-        manager = self.managers.cpu
-        free -= self._find_cpus_of_others(container, free, total - len(held))
-        division = find_division(self.managers, self.devices, container)
-        allowed = self.limit_to_policy(free, affinity.affinity)
-
-        def choose(avoided: CPUSet) -> CPUSet:
-            divided = None if division is None else grow_divided(manager, division, allowed - avoided, held, total)
-            return divided or grow(manager, free - avoided, held, total - len(held), affinity.affinity, later=later)
-
-        follows_hint = division is None or self.managers.topology.name.is_strict
-        binding = affinity if affinity.preferred and follows_hint else None
-        result = leave_room(self.managers, self.devices, container, self.shared, binding, choose)
+        result = self._choose_growth(held, total, affinity, container)
         self.shared -= result
         return result
+
+    def plan_nodes(self, held: CPUSet, total: int, container: str = "") -> NodeMask:
+        """Return the NUMA nodes that a cpuset would have after an increase if no hint limited it, for `merged`."""
+        may_grow = self.managers.aligned and not self.keeps_cpus and bool(held or self.may_pin)
+        if may_grow and total > len(held):
+            with suppress(NotEnoughCPUs, SMTAlignmentError):
+                held = self._choose_growth(held, total, UNALIGNED, container)
+        return numa_nodes_of(self.managers.machine.topology, held) or 0
+
+    def _choose_growth(self, held: CPUSet, total: int, affinity: Hint, container: str) -> CPUSet:
+        manager = self.managers.cpu
+        assert manager is not None
+        pool = manager.cpu_pool_for_resize(held) if self.region is None else self.region
+        free = (self.shared | self.idle) & pool
+        if manager.options.full_pcpus_only:  # threads of its own cores may have come back online
+            siblings = (manager.topology.whole_cores_of(held) & free) - manager.reserved
+            if len(held | siblings) <= total:
+                held |= siblings
+        check_physical_cpus(manager, free, total - len(held), held=len(held))
+        later = [each for each in self._pending_increases(held) if each.pool == pool]
+        free -= self._find_cpus_of_others(container, free, total - len(held))
+        division = self.find_division(container, affinity)
+        allowed = self.limit_to_policy(free, affinity.affinity)
+        # The search for uneven cores must leave some for the later containers, which only `grow` knows.
+        follows_hint = not self.managers.config.divides_cpus or (manager.searches_cores and not division.others)
+
+        def choose(avoided: CPUSet) -> CPUSet:
+            divided = None if follows_hint else grow_divided(manager, division, allowed - avoided, held, total)
+            return divided or grow(manager, free - avoided, held, total - len(held), affinity.affinity, later=later)
+
+        binding = affinity if affinity.preferred and self.managers.topology.name.is_strict else None
+        return leave_room(self.managers, self.devices, container, self.shared, binding, choose, division)
 
     def limit_to_policy(self, free: CPUSet, nodes: NodeMask | None) -> CPUSet:
         """Return the CPUs that a division may use. A strict topology policy allows only those of the affinity `nodes`."""
@@ -212,10 +238,13 @@ class ResizeDraft:
         result, self.machine = replace_blocks(without, wanted, nodes_of(blocks), nodes_of(first), affinity)
         return result
 
-    def merged(self, cpus: ProviderHints, memory: ProviderHints, devices_of: str | None = None) -> Hint:
+    def merged(
+        self, cpus: ProviderHints, memory: ProviderHints, devices_of: str | None = None, planned: NodeMask = 0
+    ) -> Hint:
         """Merge the CPU and memory topology hints for a scale-up. With topology policy `none`, the result has no NUMA affinity.
 
         devices_of: the container ("" for the pod) whose devices take part, because it has no CPUs beside them yet.
+        planned: the result of `plan_nodes`. Among equally good hints, these NUMA nodes win, and then the nearest ones.
 
         Raises TopologyAffinityError if the topology policy rejects the result.
         """
@@ -226,9 +255,8 @@ class ResizeDraft:
         if devices_of is not None:
             hints = device_hints(nodes, self.devices)
             devices = hints.containers.get(devices_of) if devices_of else hints.pod
-        nearness = rank_numa_nodes(managers.machine, find_followed_devices(managers, self.devices, ""))
-        order, rank = list(nearness), self._build_tie_breaker(nearness)
-        merged = merge(nodes, managers.machine.distances, managers.topology, [devices, cpus, memory], order, rank)
+        order = self._order_nearest_first(planned)
+        merged = merge(nodes, managers.machine.distances, managers.topology, [devices, cpus, memory], order)
         if not merged.admit and devices is not None and cpus is None:
             # The memory may predate the policy, or the knowledge of the devices. It can still grow where it is.
             own = [blocks for name, blocks in self.memory.items() if devices_of in ("", name)]
@@ -239,24 +267,11 @@ class ResizeDraft:
             raise TopologyAffinityError(NO_LOCALITY)
         return merged.best
 
-    def _build_tie_breaker(
-        self, nearness: Mapping[int, tuple[int, ...]]
-    ) -> Callable[[NodeMask], tuple[int, ...]] | None:
-        """Return the key for equally good NUMA nodes: near the pod's devices, and then away from the GPUs of unpinned pods."""
-        devices = self.devices
-        if devices is None or not devices.unpinned or not self.managers.follows_devices:
-            return None
-        total = self.peak.cpus if self.pod_cpus is None else self.asked.pod_cpus
-        increase = max(total - len(self.pod_cpus or union(self.cpus.values())), 0)
-
-        def rank(nodes: NodeMask) -> tuple[int, ...]:
-            nearest_first = sorted(nearness.get(node, ()) for node in node_ids(nodes))
-            return (
-                *chain(*nearest_first),
-                *rank_by_devices(self.managers, devices, self.shared_cpu_pool, nodes, increase),
-            )
-
-        return rank
+    def _order_nearest_first(self, planned: NodeMask) -> list[int]:
+        machine = self.managers.machine
+        by_devices = rank_numa_nodes(machine, find_followed_devices(self.managers, self.devices, ""))
+        by_distance = rank_around(machine, planned or nodes_of(self._describe_memory("").blocks))
+        return sorted(machine.numa_nodes, key=lambda node: (by_distance.get(node, ()), by_devices.get(node, ())))
 
     def cpu_provider(self, held: CPUSet, total: int, *, of_containers: bool = False) -> ProviderHints:
         """Return the topology hints for resizing a cpuset to `total` CPUs.

@@ -401,7 +401,12 @@ def _resize_containers(draft: ResizeDraft) -> None:
     growing = [each for each in containers if _additional_cpus_needed(draft, each) or _is_memory_increased(draft, each)]
     if not growing:
         return
-    for_pod = _pod_numa_affinity(draft) if draft.managers.effective_scope is TopologyScope.POD else None
+    for_pod = None
+    if draft.managers.effective_scope is TopologyScope.POD:
+        held = union(draft.cpus.values()) - draft.idle
+        increase = sum(_additional_cpus_needed(draft, each) for each in growing)
+        draft.pod_nodes = draft.plan_nodes(held, len(held) + increase)
+        for_pod = _pod_numa_affinity(draft)
     for container in growing:
         _scale_up_container(draft, container, for_pod or _container_numa_affinity(draft, container))
 
@@ -479,6 +484,7 @@ def _container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
             nodes=nodes_of(blocks),
         ),
         name if draft.may_pin and not held else None,
+        draft.plan_nodes(held, _desired_cpu_count(draft, container), name),
     )
 
 
@@ -493,6 +499,7 @@ def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> H
         draft.memory_provider(
             [blocks], draft.asked.memory.get(container.name, {}), grows=False, nodes=nodes_of(blocks)
         ),
+        planned=draft.plan_nodes(held, _desired_cpu_count(draft, container), container.name),
     )
 
 
@@ -523,4 +530,5 @@ def _merge_pod_hints(draft: ResizeDraft, held: CPUSet, total: int) -> Hint:
             nodes=union_of(map(nodes_of, blocks)),
         ),
         "" if draft.may_pin and not held else None,
+        draft.pod_nodes,
     )

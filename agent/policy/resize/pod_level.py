@@ -10,8 +10,16 @@ from agent.model.derived import without_key, without_keys
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, nodes_of
-from agent.policy.allocation.demands import POD_SHARED_POOL, choose_slices, count_slices, find_demands, serve_demands
+from agent.policy.allocation.demands import (
+    POD_SHARED_POOL,
+    choose_slices,
+    count_slices,
+    find_demands,
+    serve_demands,
+    within_pod,
+)
 from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
+from agent.policy.allocation.scopes import UNALIGNED
 from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.division import grow_like
@@ -29,6 +37,7 @@ def resize_pod_level(draft: ResizeDraft) -> None:
     """Resize the pod-level allocation, then each container's share of it. Raises Refusal or NotEnoughCPUs."""
     if draft.may_pin and draft.pod_cpus is None and draft.asked.pod_cpus:
         draft.pod_cpus = union(draft.cpus.values())
+    draft.pod_nodes = draft.plan_nodes(draft.pod_cpus or CPUSet(), draft.asked.pod_cpus)
     affinity = _pod_numa_affinity(draft) if _is_scale_up(draft) else None
     if affinity is not None:
         draft.affinities = {container.name: affinity for container in draft.pod.containers}
@@ -57,6 +66,7 @@ def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
             [blocks], draft.asked.pod_memory or {}, grows=_is_memory_increased(draft), nodes=nodes_of(blocks)
         ),
         "" if draft.may_pin and not pod_cpus else None,
+        draft.pod_nodes,
     )
 
 
@@ -155,7 +165,8 @@ def _find_cpus_for_slices(
     """Return the CPUs that give the slices room beside their devices. The node adds those that the pod lacks there."""
     manager, total = draft.managers.cpu, draft.asked.pod_cpus
     assert manager is not None
-    demands = find_demands(draft.managers, draft.devices, draft.pod, sizes)
+    of_pod = draft.find_division("", affinity or UNALIGNED).anchors
+    demands = within_pod(find_demands(draft.managers, draft.devices, draft.pod, sizes), of_pod)
     nodes = numa_nodes_of(manager.topology, pod_cpus) if affinity is None else affinity.affinity
     free = draft.limit_to_policy(draft.shared & manager.cpu_pool_for_resize(pod_cpus), nodes)
     in_use = union(kept.values())

@@ -316,10 +316,9 @@ def test_memory_grows_on_current_numa_node_under_pod_scope() -> None:
     assert memory_of(resized.grants, "p") == "app=2@1"
 
 
-def test_memory_expansion_honors_prefer_closest_numa_nodes_option() -> None:
-    """The nearest node is chosen with prefer-closest-numa-nodes, and the lowest one otherwise."""
+def test_memory_expands_to_the_nearest_numa_node_with_or_without_the_option() -> None:
     rows = {0: (10, 30, 12), 1: (30, 10, 30), 2: (12, 30, 10)}
-    for closest, nodes in (("true", "0,2"), ("false", "0,1")):
+    for closest in ("true", "false"):
         managers = node(
             regular(12, numa=3),
             feature_gates=EXCLUSIVE,
@@ -332,7 +331,7 @@ def test_memory_expansion_honors_prefer_closest_numa_nodes_option() -> None:
         pod = named("p", guaranteed("500m", "4Gi"))
         grown = sizes(pod, "cpu=500m memory=15Gi")
         after = resize_pinned(managers, admitted(managers, pod), FirstGrant(), pod, grown).grants
-        assert memory_of(after, "p") == f"app=15@{nodes}"
+        assert memory_of(after, "p") == "app=15@0,2"
 
 
 # --- initial allocation -------------------------------------------------------------------------------------------------

@@ -12,6 +12,8 @@ CORES = ("split cores", "shared cores despite the option", "caches despite the o
 TRADES = [
     (SPAN, BESIDE_NICS, "a whole container is better than a split one with some CPUs beside its NIC"),
     (SPAN, ("memory without local CPUs",), "a resize moves no pinned memory, also if the CPUs need fewer NUMA nodes"),
+    (SPAN[:2], (*SPAN[2:], "CPUs without local memory"), "fewer sockets rank first among sets with some memory"),
+    (SPAN, ("imbalance despite the option",), "the option splits no container that fits on fewer NUMA nodes"),
     (BESIDE_MEMORY, (*SPAN, *BESIDE_NICS, "memory without local CPUs"), "CPUs and their pinned memory stay together"),
     (("devices on another socket",), BESIDE_NICS[1:], "the socket of the GPUs ranks before the NUMA node of a NIC"),
     (

@@ -45,7 +45,9 @@ def list_device_choices(
     """Return the devices beside which to try an admitted pod in turn: with its claimed ones, if any, and then without."""
     from_plugins = devices_for_admission(pod, devices) if managers.aligned else None
     with_claims = find_claim_hints(managers, pod, devices)
-    choices = [from_plugins] if with_claims is None else [with_claims, from_plugins]
+    choices = [from_plugins]
+    if with_claims is not None:
+        choices = [with_claims, from_plugins and with_claimed_nodes(managers, pod, devices, from_plugins)]
     unpinned = with_own_containers(managers, pod, with_claimed_devices(pod, devices).containers, unpinned or {})
     return [with_unpinned_cpus(choice, unpinned) for choice in choices]
 

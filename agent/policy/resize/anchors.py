@@ -55,4 +55,7 @@ def find_resize_division(
         groups = memory.list_groups(memory.of_pod)
     division = division or without_devices(managers.machine)
     anchors = replace(division.anchors, memory=pinned & managers.machine.numa_mask, memory_groups=groups)
+    claimed = devices.claimed_nodes & managers.machine.numa_mask if devices is not None else 0
+    if claimed and not (anchors.gpus or anchors.other_devices):  # it stays near claims that it cannot follow
+        anchors = replace(anchors, other_devices={claimed: 1})
     return replace(division, anchors=anchors)

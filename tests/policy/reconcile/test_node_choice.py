@@ -152,3 +152,10 @@ def test_a_decrease_keeps_the_cpus_beside_its_pinned_memory_even_on_more_numa_no
     leave_free(server, {1: 4})
     assert (server.put("a", 4), server.put("a", 40), server.memory_nodes("a")) == ({1: 4}, {0: 36, 1: 4}, {1})
     assert server.put("a", 12) == {0: 8, 1: 4}
+
+
+def test_a_strict_policy_gives_a_container_its_first_cpus_near_its_claimed_device():
+    server = Server(FOUR_NODES, "restricted", claims=True)
+    leave_free(server, {3: 8})
+    server.put("a", "500m", [0], others=[sidecar(SMALL, SMALL)])
+    assert server.put("a", 20, [0], others=[sidecar(SMALL, SMALL)]).keys() == {0, 1}

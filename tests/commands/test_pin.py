@@ -107,6 +107,7 @@ def test_the_queue_and_preemptibility_become_labels_and_keep_their_values(pinned
     assert pinned.pods()["db"]["enforcement"] == "applied"
 
 
+@pytest.mark.long(light=True)
 def test_a_queue_that_nothing_enforces_gets_a_warning(machine):
     with machine.agent(has_accountant=False):
         assert machine.pin(cpu="1", queue="prod")[-1].startswith("Warning: queue prod only labels the reports")
@@ -454,6 +455,7 @@ def test_a_deleted_unit_does_not_keep_a_cpu_from_a_service_that_has_lost_its_own
         assert {name: pod["cpus"] for name, pod in machine.pods().items()} == {"idle": "1-5", "shop": "6"}
 
 
+@pytest.mark.long(light=True)
 def test_pin_waits_while_the_kernel_reclaims_a_large_page_cache(pinned):
     group, write, attempts = pinned.kernel.root / ROOT / SLICE, pinned.kernel.write, []
     (group / "memory.current").write_text(str(900 << 20))
@@ -514,6 +516,7 @@ def test_a_memory_limit_below_the_usage_is_rejected(pinned):
     assert [pod["resize"] for pod in pinned.host.agent.call("status", {})["pods"]] == ["none"]
 
 
+@pytest.mark.long(light=True)
 def test_a_pin_without_memory_has_exclusive_cpus_and_leaves_the_memory_limits_alone(machine):
     machine.db["MemoryMax"] = 64 << 20
     limit = machine.kernel.root / ROOT / SLICE / "memory.max"
@@ -558,6 +561,7 @@ def test_a_pin_without_memory_keeps_its_cpus_when_the_memory_policy_becomes_stat
         assert (machine.cpus(), machine.pods()["db"]["enforcement"]) == ("1-2", "applied")
 
 
+@pytest.mark.long(light=True)
 def test_a_first_limit_must_cover_the_usage_without_the_page_cache(node):
     node.restart()
     group = node.kernel.root / "system.slice/db.service"
@@ -591,6 +595,7 @@ def test_oom_kills_are_a_problem_until_the_limit_changes(pinned):
     assert (problems, "5 OOM kills" in explanation) == ("", True)
 
 
+@pytest.mark.long(light=True)
 def test_an_oom_kill_below_the_limit_names_the_numa_node(machine):
     with machine.agent(managers=STATIC_MEMORY):
         machine.pin(cpu="2", memory="1Gi")
@@ -653,6 +658,7 @@ def test_pin_says_if_the_search_for_taskset_gave_up(node):
     assert f"stopped at its limit in {script}" in node.pin(cpu="1")[-1]
 
 
+@pytest.mark.long(light=True)
 def test_a_start_script_is_judged_by_its_processes_or_else_by_its_text(node):
     (script := node.folder / "start").write_text("#!/bin/sh\n[ -e /etc/fast ] && exec taskset -c 2 db\nexec db\n")
     node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", str(script)])]
@@ -694,6 +700,7 @@ def test_a_process_in_a_restricted_cpuset_does_not_show_that_its_script_skipped_
         node.pin(cpu="1")
 
 
+@pytest.mark.long(light=True)
 def test_an_affinity_that_the_agent_remembers_counts_only_while_its_process_runs(machine):
     isolator = ScriptedHost(machine.folder / "host").isolator()
     isolator._remembered = [RememberedAffinity("system.slice/db.service", PID, CPUSet.parse("5"), 0.0)]
@@ -737,6 +744,7 @@ def test_a_command_before_the_start_is_rejected_only_if_it_would_fail_the_start(
         assert "exclusive CPU 1" in node.pin(cpu="1")[0]
 
 
+@pytest.mark.long(light=True)
 def test_a_running_script_may_bind_its_memory_unless_the_pin_does(machine):
     run_script(machine, "exec numactl --membind=1 db\n")
     with machine.agent(managers=STATIC_MEMORY), pytest.raises(AgentError, match="`numactl --membind=1`"):
@@ -751,6 +759,7 @@ def test_a_service_that_inherits_the_affinity_of_systemd_can_be_pinned(node):
     assert "exclusive CPU 1" in node.pin(cpu="1")[0]
 
 
+@pytest.mark.long(light=True)
 def test_a_service_that_already_runs_in_its_slice_can_be_resized_despite_its_own_cpus(pinned):
     pinned.db["ExecStart"] = [("/usr/bin/taskset", ["/usr/bin/taskset", "-c", "1", "/usr/bin/db"])]
     pinned.threads[PID] = CPUSet.parse("1")
@@ -786,6 +795,7 @@ def test_a_container_is_not_applied_if_systemd_keeps_it_on_a_part_of_its_cpus(
     assert (pod["enforcement"], reason in pod["enforcementReason"]) == ("not applied" if reason else "applied", True)
 
 
+@pytest.mark.long(light=True)
 def test_a_paused_node_rejects_a_resize(pinned):
     pinned.host.agent.call("pause", {"on": True})
     with pytest.raises(AgentError, match=r"cannot be resized: .* while the agent is paused"):
@@ -793,12 +803,14 @@ def test_a_paused_node_rejects_a_resize(pinned):
     assert "cpu: '2'" in (pinned.manifests / "pin-db.yaml").read_text()
 
 
+@pytest.mark.long(light=True)
 def test_status_reports_a_service_moved_to_another_slice(pinned):
     pinned.db["Slice"] = "other.slice"
     pinned.restart()
     assert "has Slice=other.slice" in pinned.pods()["db"]["enforcementReason"]
 
 
+@pytest.mark.long(light=True)
 def test_status_reports_main_process_outside_the_unit_cgroup(pinned):
     pinned.kernel.end(PID)
     assert "has left the unit's cgroup" in pinned.pods()["db"]["enforcementReason"]
@@ -809,6 +821,7 @@ def test_status_reports_unit_cpuset_narrower_than_the_allocation(pinned):
     assert "the CPUs are 2, not 1-2; remove AllowedCPUs=" in pinned.pods()["db"]["enforcementReason"]
 
 
+@pytest.mark.long(light=True)
 def test_status_reports_threads_with_mismatched_cpu_affinity(pinned):
     if os.sched_getaffinity(0) == {1, 2}:
         pytest.skip("the test process has exactly the allocated CPUs")
@@ -846,6 +859,7 @@ def test_deleting_a_manifest_releases_cpus_without_stopping_the_slice(pinned):
     assert (pinned.pods(), pinned.cpus()) == ({}, "0-7")
 
 
+@pytest.mark.long(light=True)
 def test_service_stays_pinned_after_a_reboot_that_loses_agent_state(machine):
     with machine.agent():
         machine.pin("shop", container=True, cpu="1", memory="1Gi")

@@ -148,7 +148,7 @@ def evict_db(host):
     assert not host.db["MainPID"]
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("refused", "ignored"), [({"StartTransientUnit"}, set()), (set(), {"GetAll", "ListJobs", "StartTransientUnit"})]
 )
@@ -161,6 +161,7 @@ def test_service_is_evicted_and_returns_beside_a_manager_with_fewer_methods(host
     assert host.db["MainPID"]
 
 
+@pytest.mark.long(light=True)
 def test_manager_that_lacks_the_dependencies_of_units_evicts_nothing(host):
     host.ignored_calls.add("GetAll")
     with pytest.raises(AgentError) as raised:

@@ -134,6 +134,7 @@ def test_a_limit_below_the_usage_is_rejected_before_other_options_take_effect(ho
             assert host.observe() == before
 
 
+@pytest.mark.long(light=True)
 def test_an_edited_manifest_moves_the_pin_but_its_limit_waits_for_the_usage(host):
     with host.running():
         host.pin("db", cpu="2", memory="1Gi", prefer="numa-node=0")
@@ -181,6 +182,7 @@ def test_a_workload_that_is_unpinned_and_pinned_again_without_memory_keeps_exclu
         check_pin(host, "db", {"cpu": "4", "prefer": prefer})
 
 
+@pytest.mark.long(light=True)
 def test_a_resize_that_another_drop_in_would_undo_is_rejected_before_it_frees_cpus(host):
     with host.running():
         host.pin("db", cpu="4")
@@ -228,6 +230,7 @@ def test_only_a_lower_memory_limit_is_compared_with_the_usage(host):
         assert "exclusive CPUs" in host.pin("db", cpu="3")[0]
 
 
+@pytest.mark.long(light=True)
 def test_a_manifest_that_an_edit_has_broken_is_not_replaced_with_fewer_options(host):
     with host.running():
         host.pin("db", cpu="2", memory="1Gi", queue="large")

@@ -70,6 +70,7 @@ def test_kubelet_keeps_the_last_list_without_an_agent_and_after_a_reboot(node):
     assert sorted(path.name for path in node.directory.path.rglob("*")) == ["pinfold", "tokens"]
 
 
+@pytest.mark.long(light=True)
 def test_agent_takes_over_from_a_killed_process_and_shows_its_problems(node):
     process = node.start_process()
     node.start_agent()

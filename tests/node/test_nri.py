@@ -189,6 +189,7 @@ def test_incomplete_message_times_out(
     assert "timed out after 0.2 s" in str(recorder.next_of("disconnected"))
 
 
+@pytest.mark.long(light=True)
 def test_reads_message_with_a_million_environment_variables(runtime: FakeRuntime, recorder: Recorder) -> None:
     runtime.shake_hands()
     change = messages.StateChangeEvent.FromString(START)

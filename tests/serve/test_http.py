@@ -189,6 +189,7 @@ def test_an_idle_connection_is_closed(start: Start) -> None:
     assert send_raw_bytes(server, b"") == b""
 
 
+@pytest.mark.long(light=True)
 def test_client_that_does_not_read_response_is_disconnected(start: Start, loop: ServingLoop) -> None:
     server = start(response_seconds=0.2)
     with socket.create_connection((server.address, server.port), timeout=20) as deaf:

@@ -147,6 +147,7 @@ def test_response_is_consistent_during_concurrent_updates(start: Start, path: Pa
         writer.join()
 
 
+@pytest.mark.long(light=True)
 def test_response_of_16_mib_arrives_complete(start: Start, path: Path) -> None:
     answers = Answers(list=ANSWERS.list * ((16 << 20) // len(ANSWERS.list)))
     start(answers=answers)
@@ -259,6 +260,7 @@ def test_socket_path_may_contain_url_special_characters(start: Start, path: Path
         assert names(stub) == ["db-0", "web"]
 
 
+@pytest.mark.long(light=True)
 def test_eight_concurrent_clients_get_complete_responses(start: Start, path: Path) -> None:
     start()
     seen: Counter[bytes] = Counter()

@@ -201,6 +201,7 @@ def test_equal_queues_take_turns(start):
     assert list(host.sizes()) == ["a1", "b1", "a2", "b2", "a3", "b3", "a4"]
 
 
+@pytest.mark.long(light=True)
 def test_queues_without_bounds_change_no_allocation(start, tmp_path):
     (tmp_path / "twin").mkdir()
     host, twin = start(queue("a")), QueuedHost(tmp_path / "twin", reclaim=False)

@@ -67,7 +67,8 @@ def test_priority_rule_takes_only_what_the_other_rules_cannot_provide(start):
     assert sorted(uid for uid, _, _ in host.evicted()) == ["ci3", "research3", "research4"]
 
 
-@pytest.mark.parametrize("preferences", ["one-l3-cache", pytest.param("whole-cores", marks=pytest.mark.long)])
+@pytest.mark.long(light=True)
+@pytest.mark.parametrize("preferences", ["one-l3-cache", "whole-cores"])
 def test_pod_with_preferences_gets_its_victims_although_the_preferred_ones_are_scattered(start, tmp_path, preferences):
     tree = regular(nodes=1, caches=4, cores=4, threads=2, memory_kib=64 << 20)
     write_tree(tmp_path / "machine", tree)

@@ -116,6 +116,7 @@ def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):
         assert list_misplaced(node) == []
 
 
+@pytest.mark.long(light=True)
 def test_restarted_agent_does_not_call_systemd_for_every_pod(node):
     with node.running():
         pin_pod(node)

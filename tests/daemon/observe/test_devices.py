@@ -61,6 +61,7 @@ def agent_with_kubelet(
             node.over.set()
 
 
+@pytest.mark.long(light=True)
 def test_cpus_are_aligned_with_device_that_is_reported_late(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path) as node:
         node.pods["a"] = pod_with_device("a")
@@ -133,6 +134,7 @@ def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> 
         assert [each.misaligned for each in now.pods.values()] == [pod["misaligned"]]
 
 
+@pytest.mark.long(light=True)
 def test_pods_are_allocated_cpus_when_upstream_socket_is_missing(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, wait=300.0, up=False) as node:
         node.pods["a"], node.pods["b"] = pod_with_device("a"), pod_with_device("b")
@@ -143,6 +145,7 @@ def test_pods_are_allocated_cpus_when_upstream_socket_is_missing(tmp_path: Path)
         assert node.agent.log().count("upstream PodResources does not answer") == 1
 
 
+@pytest.mark.long(light=True)
 def test_waits_for_rate_limited_kubelet(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path) as node:
         node.resources.refusal = grpc.StatusCode.RESOURCE_EXHAUSTED

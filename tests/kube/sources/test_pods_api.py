@@ -297,6 +297,7 @@ def test_invalid_pod_update_does_not_block_other_updates(tmp_path: Path) -> None
         assert "the pod's last valid version is used" in problem
 
 
+@pytest.mark.long(light=True)
 def test_rejects_oversized_message(tmp_path: Path) -> None:
     huge = pod("b", metadata={"annotations": {"x": "x" * (MAX_POD_BYTES + 1)}})
     with running_source(

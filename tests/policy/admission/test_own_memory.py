@@ -29,6 +29,7 @@ def explained(*containers, others=(), **config):
     return explain(managers, ROOM, state, named("db", *containers))
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
 @pytest.mark.parametrize("db", [DB, guaranteed("2", "24Gi", "db")], ids=["CPUs of both nodes", "few CPUs"])
 @pytest.mark.parametrize(

@@ -203,6 +203,7 @@ def usable_while_busy(case, containers):
     return min(total, pod_quota, 1000 * len(intents.of(PodCgroup(UID)).settings.cpus))
 
 
+@pytest.mark.long
 def test_pod_stays_within_its_limit_unless_status_and_lint_say_otherwise(cases):
     outcomes = Counter()
     for case in cases:

@@ -49,7 +49,7 @@ def test_resizes_keep_their_invariants(numbers, captured) -> None:
 
 
 @pytest.mark.sampled(every=2)
-@seeds(24, 400)
+@seeds(60, 400)
 def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrives(numbers, captured) -> None:
     tried = 0
     for seed in numbers:

@@ -581,6 +581,8 @@ class Life(Model):
             users = [user for user in self.containers(uid) if cpu.entries[uid].get(user) == cpu.entries[uid][name]]
             gpus = sum((self.count_gpus(uid, user) for user in users if user in self.devices[uid]), Counter())
             counts = Counter(topology.by_id[own].numa for own in cpus)
+            if "distribute-cpus-across-numa" in self.options and counts.keys() - gpus.keys():
+                continue  # the option fills all its NUMA nodes evenly once it needs one without a GPU
             new = cpus - union(before.cpu.entries.get(uid, {}).get(user, CPUSet()) for user in users)
             of_its_kind = free & isolated if cpus & isolated else free - isolated  # a container never has both
             for core in (core for core in cores if core & new):

@@ -40,7 +40,7 @@ def test_rare_histories_keep_the_rules(seed) -> None:
     "seeds",
     [
         pytest.param(range(2), id="quick"),
-        pytest.param([*range(2, 20), 31], id="long", marks=pytest.mark.long),
+        pytest.param([*range(2, 20), 31, 176], id="long", marks=pytest.mark.long),
         pytest.param(range(20, 200), id="exhaustive", marks=pytest.mark.exhaustive),
     ],
 )

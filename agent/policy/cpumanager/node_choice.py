@@ -111,9 +111,10 @@ class _Search:
         return max((nodes & group for group in self.anchors.memory_groups), key=rank, default=nodes)
 
     def rank_for_filling(self, node: int, covered: NodeMask = 0) -> tuple[int, ...]:
-        """Return the key of one node: beside the memory, with room for it, beside a device, and then the nearest to one."""
+        """Return the key of one node: beside a GPU, beside the memory, with room for it, beside a device, and the nearest."""
         anchors, mask = self.anchors, 1 << node
         return (
+            not mask & union_of(anchors.gpus),
             not mask & anchors.memory,
             not mask & self.with_memory,
             not mask & union_of(anchors.other_devices),

@@ -159,3 +159,8 @@ def test_a_strict_policy_gives_a_container_its_first_cpus_near_its_claimed_devic
     leave_free(server, {3: 8})
     server.put("a", "500m", [0], others=[sidecar(SMALL, SMALL)])
     assert server.put("a", 20, [0], others=[sidecar(SMALL, SMALL)]).keys() == {0, 1}
+
+
+def test_the_odd_cpu_of_an_even_distribution_is_beside_the_gpu():
+    server = Server(TWO_SMALL_NODES, cpu_options=DISTRIBUTE)
+    assert server.put("a", 41, gpus=[1], nics=[0]) == {0: 20, 1: 21}

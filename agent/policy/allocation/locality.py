@@ -10,10 +10,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from agent.model.accelerators import is_accelerator, select_accelerators
-from agent.model.cpuset import CPUSet, NodeMask, node_ids, union, union_of
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of
 from agent.model.device_counts import combine_devices, count_by_nodes
 from agent.model.machine import Machine
 from agent.model.podresources import DeviceNodes, PodDevices
+from agent.model.state import NUMANodeState
 from agent.policy.cpumanager.division import Division
 from agent.policy.cpumanager.node_choice import Anchors
 from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
@@ -87,11 +88,13 @@ def find_division(managers: Managers, devices: PodDevices | None, container: str
         if cpus := cpus_of_numa_nodes(manager, 1 << node) - union(gpus):
             others[rank] = others.get(rank, CPUSet()) | cpus
     machine = managers.machine
-    other_devices = combine_devices(masks for name, masks in own.items() if not is_accelerator(name))
+    other_devices = Counter(combine_devices(masks for name, masks in own.items() if not is_accelerator(name)).counts)
+    if not gpus:  # a GPU on a NUMA node without CPUs draws them to the nearest one
+        other_devices.update(weights)
     anchors = Anchors(
         numa_distances(machine.numa_mask, machine.distances),
         {numa_nodes_of(manager.topology, region) or 0: count for region, count in gpus.items()},
-        _count_on_machine(machine, other_devices.counts),
+        _count_on_machine(machine, other_devices),
     )
     return Division(anchors, gpus, tuple(others.values()))
 
@@ -114,7 +117,13 @@ def list_memory_groups(memory: MachineState, request: Request, reusable: Reusabl
     family = memory_family(memory, request, reusable) if request else None
     if family is None:
         return ()
-    return (*family.others, family.nodes) if family.is_open() else family.others
+    with_memory = node_mask(node for node, state in memory.items() if _has_memory(state))
+    groups = (*family.others, family.nodes) if family.is_open() else family.others
+    return tuple(group & with_memory for group in groups)
+
+
+def _has_memory(state: NUMANodeState) -> bool:
+    return any(table.allocatable for table in state.memory.values())
 
 
 def find_memory_group(managers: Managers, devices: PodDevices, nodes: NodeMask) -> NodeMask:

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet, NodeMask, bits, node_mask, union_of
-from agent.policy.cpumanager.static import CPUManager
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes
 from agent.policy.topologymanager.distances import NUMADistances
 
 _SEARCHED_NODES = 8  # every set of the nearest so many is tried, which is at most 255
@@ -51,6 +51,9 @@ def choose_nodes(manager: CPUManager, anchors: Anchors, free: CPUSet, held: CPUS
     search = _Search(manager, anchors, free, held, room, present, missing)
     with_room = node_mask(node for node in room if room[node])
     gpu_nodes = union_of(anchors.gpus) & with_room
+    if len(anchors.gpus) == 1 and gpu_nodes.bit_count() > 1 and search.count_room(gpu_nodes) >= missing:
+        local = free & cpus_of_numa_nodes(manager, gpu_nodes)  # each of these nodes is local to all its GPUs
+        return choose_nodes(manager, replace(anchors, gpus={}), local, held, total)
     nodes = node_mask(present) | gpu_nodes
     if anchors.memory and search.count_room(gpu_nodes | anchors.memory) >= missing:
         for node in bits(with_room & ~gpu_nodes & ~anchors.memory):

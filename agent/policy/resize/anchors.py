@@ -36,7 +36,7 @@ class PinnedMemory:
         members = tuple(block for block in together if block.nodes & nodes)
         request = sum_blocks(members) + (Counter(self.request) - sum_blocks(self.blocks))
         groups = list_memory_groups(release(self.machine, members), request, {})
-        return tuple(group for group in groups if not nodes & ~group)
+        return tuple(group for group in groups if nodes & group)
 
 
 def find_resize_division(
@@ -54,7 +54,7 @@ def find_resize_division(
     elif division is not None and pinned:  # `extend_memory` lets it follow the CPUs
         groups = memory.list_groups(memory.of_pod)
     division = division or without_devices(managers.machine)
-    anchors = replace(division.anchors, memory=pinned & managers.machine.numa_mask, memory_groups=groups)
+    anchors = replace(division.anchors, memory=pinned & managers.machine.nodes_with_memory, memory_groups=groups)
     claimed = devices.claimed_nodes & managers.machine.numa_mask if devices is not None else 0
     if claimed and not (anchors.gpus or anchors.other_devices):  # it stays near claims that it cannot follow
         anchors = replace(anchors, other_devices={claimed: 1})

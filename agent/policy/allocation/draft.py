@@ -12,7 +12,7 @@ from itertools import chain
 
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.derived import without_keys
-from agent.model.pod import CPU, MEMORY, ContainerKind, Pod, most_at_once
+from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, most_at_once
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
 from agent.policy.allocation import locality
@@ -61,6 +61,13 @@ class AdmissionDraft:
     numa_order: tuple[int, ...] = ()  # see `DeviceHints.order`
     devices: PodDevices | None = None  # see `DeviceHints.source`
     pod_nodes: NodeMask = 0  # see `choose_pod_nodes`
+    serves_init_last: bool = False  # see `agent.policy.allocation.init_containers`
+
+    @property
+    def aligned_containers(self) -> list[Container]:
+        """The containers that get their allocations by topology hints, in that order."""
+        skipped = list_init_containers(self.pod) if self.serves_init_last else []
+        return [container for container in self.pod.containers if container.name not in skipped]
 
     @property
     def shared_pool(self) -> CPUSet:

@@ -17,7 +17,8 @@ from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft, find_prediction
 from agent.policy.allocation.gpu_memory import extend_memory
-from agent.policy.allocation.locality import find_followed_devices, sort_by_devices
+from agent.policy.allocation.init_containers import allocate_init_containers, serves_init_containers_last
+from agent.policy.allocation.locality import sort_by_devices
 from agent.policy.allocation.pod_level import admit_pod_level
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.avoidance import avoid_confined_cpus
@@ -29,7 +30,7 @@ from agent.policy.cpumanager.isolated import (
     generate_single_pool_assignments,
 )
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.grants import holds, release_surplus
+from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.placement import allocate_memory
@@ -95,11 +96,7 @@ def _admit_beside_devices(
         result = result if result.admitted and plain.admitted else plain
     if not result.admitted:
         return result
-    after = result.grants
-    could_split_cores = managers.cpu is not None and managers.cpu.allocates_uneven_cores
-    if find_followed_devices(managers, source, "") and not could_split_cores:
-        after = release_surplus(managers, after, pod)  # moves the init containers onto the CPUs of the others
-    after, affinities = extend_memory(managers, after, pod.uid, source)
+    after, affinities = extend_memory(managers, result.grants, pod.uid, source)
     return replace(result, grants=after, affinities={**result.affinities, **affinities})
 
 
@@ -215,8 +212,19 @@ def _try_admit(
     draft: AdmissionDraft, grants: Grants, requests: ExclusiveRequests, devices: DeviceHints
 ) -> AdmissionResult:
     """Try to admit the pod, taking each container's CPUs from the pool (ordinary or isolated) chosen in `draft.kinds`."""
-    managers, pod, draft.numa_order = draft.managers, draft.pod, devices.order
-    draft.devices = devices.source
+    draft.numa_order, draft.devices = devices.order, devices.source
+    is_pod_level = requests.pod_level and draft.managers.effective_scope is TopologyScope.POD
+    if not is_pod_level and serves_init_containers_last(draft.managers, draft.devices, draft.pod):
+        first = replace(draft, cpus={}, memory={}, affinities={}, merges=[], serves_init_last=True)
+        if (result := _allocate(first, grants, requests, devices)).admitted:
+            return result
+    return _allocate(draft, grants, requests, devices)
+
+
+def _allocate(
+    draft: AdmissionDraft, grants: Grants, requests: ExclusiveRequests, devices: DeviceHints
+) -> AdmissionResult:
+    managers, pod = draft.managers, draft.pod
     try:
         if requests.pod_level and managers.effective_scope is TopologyScope.POD:
             admit_pod_level(draft, requests, devices)
@@ -224,6 +232,8 @@ def _try_admit(
             _admit_in_pod_scope(draft, requests, devices)
         else:
             _admit_containers(draft, requests, devices)
+        if draft.serves_init_last:
+            allocate_init_containers(draft, requests)
         check_minimum_shared_pool(managers, grants.cpu.default, draft.shared_pool, pod)
     except Refusal as rejection:
         return AdmissionResult.refused(grants, requests, rejection, tuple(draft.merges))
@@ -237,7 +247,7 @@ def _admit_containers(draft: AdmissionDraft, requests: ExclusiveRequests, device
     message = NO_LOCALITY
     if requests.pod_level:
         message = "Pod Scope pod with pod-level resources failed admission with a container-level topology manager"
-    for container in draft.pod.containers:
+    for container in draft.aligned_containers:
         affinity = UNALIGNED
         if draft.managers.aligned:
             count, request = requests.cpus.get(container.name, 0), requests.memory.get(container.name)
@@ -259,7 +269,7 @@ def _admit_in_pod_scope(draft: AdmissionDraft, requests: ExclusiveRequests, devi
     providers = [devices.pod, draft.cpu_provider(peak.cpus, counts=requests.cpus), draft.memory_provider(request)]
     affinity = draft.merge("", providers, {"cpu": peak.cpus, **peak.memory}, NO_LOCALITY)
     draft.choose_pod_nodes(affinity)
-    for container in pod.containers:
+    for container in draft.aligned_containers:
         draft.affinities[container.name] = affinity
         _allocate_for_container(draft, container, requests, affinity, devices)
 

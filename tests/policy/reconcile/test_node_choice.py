@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from agent.model.cpuset import CPUSet
+from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.model.state import nodes_of
 from agent.policy.cpumanager.static import numa_nodes_of
+from agent.policy.managers import start
 from tests.policy.cpu_machines import regular
 from tests.policy.reconcile.gpu_server import EIGHT_NODES, SMALL, TWO_NODES, Server
+from tests.policy.reconcile.kubelet_node import Node
+from tests.support.claims import DRIVER
 from tests.support.pods import app, guaranteed, init, sidecar, sized
 
 TWO_SMALL_NODES = regular(80, sockets=2, numa=2, smt=2)
@@ -37,7 +43,48 @@ def test_a_pod_with_devices_holds_its_peak_request_while_its_init_container_runs
     assert server.put("a", 40, others=[init(size, size)], **{kind: [1]}) == {1: 40}
     grants = server.state.grants
     assert (len(grants.cpu.held), len(grants.cpu.entries["a"]["init"])) == (max(40, init_cpus), init_cpus)
+    assert numa_nodes_of(TWO_NODES, grants.cpu.held) == server.state.pods["a"].affinities["init"].nodes == 0b10
     assert not grants.memory.machine or grants.memory.machine[0].memory["memory"].reserved == 0
+
+
+@pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
+@pytest.mark.parametrize(("cpus", "size"), [("500m", "cpu=4 memory=1Gi"), (8, "cpu=500m memory=8Gi")])
+def test_an_init_container_has_its_cpus_and_memory_on_one_numa_node(cpus, size, policy):
+    server = Server(policy=policy, memory_policy="Static")
+    server.put("a", cpus, [1], others=[init(size, size)])
+    grants = server.state.grants
+    assert (numa_nodes_of(TWO_NODES, grants.cpu.held), nodes_of(grants.memory.entries["a"]["init"])) == (0b10, 0b10)
+
+
+def test_an_init_container_runs_beside_the_sidecars_that_have_started():
+    server, size = Server(), "cpu=10 memory=1Gi"
+    server.put("a", 2, [1], others=[init(size, size, "first"), sidecar(SMALL, SMALL), init(size, size)])
+    cpus = server.state.grants.cpu.entries["a"]
+    assert (list(cpus), len(server.state.grants.cpu.held)) == (["first", "sidecar", "init", "app"], 12)
+    assert not cpus["init"] & cpus["sidecar"]
+
+
+def test_an_init_container_stays_beside_its_own_gpu():
+    server = Server(claims=True)
+    claimed = ClaimedDevice(DRIVER, "0", 0, ("init",)), ClaimedDevice(DRIVER, "1", 1, ("app",))
+    server.devices.claims["a"] = PodClaims(claimed)
+    assert (server.put("a", 8, others=[init(SMALL, SMALL)]), server.mark("a")) == ({1: 8}, "")
+
+
+def test_a_gpu_on_a_numa_node_without_cpus_draws_them_to_the_nearest():
+    server = Server()
+    usual = server.node.managers
+    memory = {**usual.machine.numa_memory, 2: {"memory": 1 << 30}}
+    distances = {0: (10, 32, 40), 1: (32, 10, 14), 2: (40, 14, 10)}
+    server.node = Node(start(replace(usual.machine, numa_memory=memory, distances=distances), usual.config))
+    assert server.put("a", 8, [2]) == {1: 8}
+
+
+@pytest.mark.parametrize("options", [{}, DISTRIBUTE])
+def test_a_gpu_that_is_local_to_two_numa_nodes_does_not_split_a_small_container(options):
+    server = Server(FOUR_NODES, cpu_options=options)
+    server.devices.pods["a"] = {"app": {"example.com/gpu": (0b1100,)}}
+    assert [len(server.put("a", cpus)) for cpus in (4, 8, 20, 4)] == [1, 1, 2, 1]
 
 
 def test_a_pod_without_devices_keeps_the_kubelets_cpus_for_its_init_container():

@@ -63,6 +63,7 @@ LOG = (
 )
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("level", "priority"), [("logging.INFO", 6), ("logging.WARNING", 4), ("logging.ERROR", 3)])
 def test_journald_log_lines_start_with_a_priority_prefix(tmp_path: Path, level: str, priority: int) -> None:
     assert stderr_lines([sys.executable, "-c", LOG.format(level)], tmp_path / "log", "{}") == [
@@ -126,6 +127,7 @@ def test_process_exits_although_its_log_is_not_read() -> None:
     assert program.wait(30) == 0
 
 
+@pytest.mark.long(light=True)
 def test_full_disk_leaves_no_partial_log_lines(tmp_path: Path) -> None:
     script = """
 import logging, resource, signal, sys

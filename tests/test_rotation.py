@@ -101,6 +101,7 @@ def test_every_covered_path_exists():
     assert [prefix for prefix in prefixes if not any(REPOSITORY.glob(f"{prefix}*"))] == []
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("commits_per_run", [0, len(GROUPS)])
 def test_one_run_for_each_group_covers_every_check(checkout, commits_per_run):
     runs = []
@@ -112,6 +113,7 @@ def test_one_run_for_each_group_covers_every_check(checkout, commits_per_run):
     assert sum(map(len, runs[:-1])) == len(CHECKS)
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("turn", ["run number", "commit"])
 def test_machines_without_a_record_also_take_turns(checkout, turn):
     groups = []
@@ -259,6 +261,7 @@ def test_first_group_selects_the_platform(value, group):
     assert first_group(value) == group
 
 
+@pytest.mark.long(light=True)
 def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
     assert "devices" in parse("2,all") - parse("3,all")
     checkout.commit("tests/e2e/device_twins.py")
@@ -289,6 +292,7 @@ def test_pytest_runs_a_check_only_if_it_is_selected(value, options, is_run):
     assert ("1 test collected" if is_run else "(1 deselected)") in done.stdout
 
 
+@pytest.mark.long(light=True)
 def test_check_of_a_stage_that_has_passed_is_repeated_only_after_another_change(checkout):
     checkout.run()
     checkout.commit(MODULE)

@@ -177,7 +177,7 @@ def test_what_if_resize_matches_http(start: Start, cpu: str) -> None:
     assert site.accounts.get_shard_view().capture.ledger.reservations == {}
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("flags", [{}, {"queuePriorityInQuotaReclaim": True}, {"forbidTakeBack": True}])
 def test_what_if_reclaim_and_simulation_match_http(start: Start, flags: dict[str, bool]) -> None:
     objects = decode_objects(yaml.safe_load_all(EXAMPLE.read_text()))
@@ -342,6 +342,7 @@ def count_queues_over_tls(port: int, ca: Pair, client: Pair | None) -> int:
         return len(QueuesStub(channel).ListQueues(v1.ListQueuesRequest(), timeout=SECONDS).queues)
 
 
+@pytest.mark.long(light=True)
 def test_tcp_listener_enforces_mutual_tls_and_reloads_certificates(
     loop: ServingLoop, key_pairs: tuple[Pair, Pair, Path], tmp_path: Path
 ) -> None:

@@ -220,6 +220,7 @@ def test_rejected_pod_is_not_charged_while_it_cannot_be_checked() -> None:
     assert ask(service, "one", 1, rejected) == {"a": False}
 
 
+@pytest.mark.long(light=True)
 def test_agent_without_an_accountant_reports_no_waiting_pods(tmp_path: Path) -> None:
     with running(tmp_path, reports={"spool": {"directory": str(tmp_path / "spool")}}) as agent:
         agent.manifest("big", queued_pod_text("big", "400", "prod"))

@@ -89,6 +89,7 @@ def test_broken_queue_file_is_a_problem_everywhere(tmp_path, capsys) -> None:
         wait_until(lambda: "exceeds limit 12" in fetch("/"))
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("machine", "text", "status"),
     [("--sample", None, 2), (f"--sysroot={TWO_SOCKETS}", "{", 2), (f"--sysroot={TWO_SOCKETS}", None, 0)],

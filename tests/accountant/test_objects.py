@@ -79,6 +79,7 @@ def test_watch_error_triggers_relist() -> None:
         assert [each.name for each in read(found, part).queues] == ["new"]
 
 
+@pytest.mark.long(light=True)
 def test_unreachable_server_is_reported_and_cache_is_preserved() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}

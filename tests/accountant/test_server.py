@@ -167,6 +167,7 @@ def test_total_capacity_setting_is_parsed_and_validated() -> None:
             configured_total_capacity(QueuesSection(total=text))
 
 
+@pytest.mark.long(light=True)
 def test_non_loopback_api_requires_certificates(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
     pair = key_pairs[1]
     bare = QueuesSection.model_validate({"api": {"address": "0.0.0.0", "port": 19999}})
@@ -179,6 +180,7 @@ def test_non_loopback_api_requires_certificates(tmp_path: Path, key_pairs: tuple
                 pass
 
 
+@pytest.mark.long(light=True)
 def test_embedded_accountant_charges_pods_of_local_node(tmp_path: Path) -> None:
     objects = tmp_path / "objects.yaml"
     write_objects(objects, [queue("dept"), queue("leaf", "dept", 3000)])
@@ -205,6 +207,7 @@ def test_embedded_accountant_charges_pods_of_local_node(tmp_path: Path) -> None:
         assert json.loads(client.get("/v1/queues"))["complete"] is True
 
 
+@pytest.mark.long(light=True)
 def test_pod_from_manifest_file_cannot_exceed_queue_limit(tmp_path: Path) -> None:
     objects, path = tmp_path / "objects.yaml", str(tmp_path / "q.sock")
     write_objects(objects, [queue("dept"), queue("leaf", "dept", 3000)])

@@ -381,6 +381,7 @@ def served_certificate(hook: WebhookUnderTest, ca: Pair) -> bytes:
     return found
 
 
+@pytest.mark.long(light=True)
 def test_renewed_certificate_is_served_and_invalid_one_is_ignored(
     start: Start, ca: Pair, server_pair: Pair, tmp_path: Path
 ) -> None:

@@ -32,6 +32,7 @@ def report_with(reports, *names):
     return next(each for each in reports if sorted(pod["name"] for pod in each["pods"].values()) == list(names))
 
 
+@pytest.mark.long(light=True)
 def test_merged_deltas_equal_the_full_report_even_if_the_caller_modifies_reports(agent: Agent) -> None:
     with connect(agent.directory / "node.sock") as node:
         reports = watch_occupancy(node, patience_seconds=PATIENCE_SECONDS)
@@ -82,6 +83,7 @@ def test_watch_warns_once_about_a_hung_agent_and_resumes(agent: Agent, caplog, m
     assert caplog.messages == ["pinfold does not answer, still retrying: the agent has sent nothing for 3 s"]
 
 
+@pytest.mark.long(light=True)
 def test_pod_resources_lists_exclusive_and_allocatable_cpus(agent: Agent) -> None:
     with connect_pod_resources(agent.socket) as server:
         (pod,) = server.list_pods()
@@ -96,6 +98,7 @@ def test_proto_has_every_pod_resources_message() -> None:
     assert pinfold.proto.NUMANode.DESCRIPTOR.full_name == "pinfold.node.v1.NUMANode"
 
 
+@pytest.mark.long(light=True)
 def test_program_can_define_its_own_pod_resources_messages() -> None:
     source = """
 from pinfold.client import *
@@ -132,6 +135,7 @@ def test_invalid_quantity_is_a_value_error() -> None:
         parse_quantity("4GB")
 
 
+@pytest.mark.long(light=True)
 def test_call_waits_for_a_frozen_agent_until_its_timeout(agent: Agent) -> None:
     with connect(agent.directory / "node.sock") as node:
         agent.process.send_signal(signal.SIGSTOP)

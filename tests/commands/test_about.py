@@ -27,6 +27,7 @@ def test_help_command_and_help_flag_print_the_same_text(capsys: pytest.CaptureFi
     assert run(capsys, "help", "status", "more")[0] == 2
 
 
+@pytest.mark.long(light=True)
 def test_version_command_and_version_flag_print_the_same_text(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "version")[1] == run(capsys, "--version")[1]
 

@@ -174,6 +174,7 @@ def create_node_to_migrate(tmp_path: Path) -> tuple[str | Path, ...]:
     return "--config", config
 
 
+@pytest.mark.long(light=True)
 def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_path, capsys):
     plan = ("import", "--plan", *create_node_to_migrate(tmp_path), "--set")
     out = run(capsys, *plan, "reservedSystemCPUs=0")[1]
@@ -182,7 +183,7 @@ def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_pa
     assert "warning" not in run(capsys, *plan, "reservedSystemCPUs=16,0", "--set", "sources.pods={}")[1]
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
 def test_export_omits_full_pcpus_only_option_that_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
     options, held = create_node_to_migrate(tmp_path), CPUSet.parse(cpus)
@@ -206,6 +207,7 @@ def test_export_plan_reads_the_kubelets_devices(tmp_path, capsys, numa, policy):
     assert (status, f"  topologyManagerPolicy: {policy}\n" in out) == (0, True)
 
 
+@pytest.mark.long(light=True)
 def test_export_plan_reads_the_flags_of_a_kubelet_without_a_unit(tmp_path, capsys):
     options = create_node_to_migrate(tmp_path)
     run(capsys, "import", "--apply", *options)
@@ -220,6 +222,7 @@ def test_export_plan_reads_the_flags_of_a_kubelet_without_a_unit(tmp_path, capsy
     assert "cpuManagerPolicy is set by the kubelet's --cpu-manager-policy" in out
 
 
+@pytest.mark.long(light=True)
 def test_export_writes_nothing_if_no_setting_keeps_a_pod(tmp_path, capsys):
     options = create_node_to_migrate(tmp_path)
     run(capsys, "import", "--apply", *options)
@@ -240,6 +243,7 @@ def test_conversion_keeps_pod_level_allocations_only_for_a_kubelet_that_restores
     assert ("lost: pod-level allocation" not in out) == is_kept
 
 
+@pytest.mark.long(light=True)
 def test_export_undoes_host_isolation(tmp_path, capsys):
     options, host = create_node_to_migrate(tmp_path), ScriptedHost(tmp_path / "host")
     run(capsys, "import", "--apply", *options)
@@ -255,6 +259,7 @@ def test_export_undoes_host_isolation(tmp_path, capsys):
     assert host.values() == before
 
 
+@pytest.mark.long(light=True)
 def test_second_import_updates_only_changed_settings(tmp_path, capsys):
     options = create_node_to_migrate(tmp_path)
     run(capsys, "import", "--apply", *options)
@@ -268,6 +273,7 @@ def test_second_import_updates_only_changed_settings(tmp_path, capsys):
     assert (found.reservedSystemCPUs, found.topologyManagerPolicy) == ("0,8,16,24", "restricted")
 
 
+@pytest.mark.long(light=True)
 def test_import_and_export_migrate_a_node_in_both_directions(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -314,6 +320,7 @@ def test_import_and_export_migrate_a_node_in_both_directions(
     assert not (tmp_path / "state/mode").exists()
 
 
+@pytest.mark.long(light=True)
 def test_interrupted_import_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options, kubelet = create_node_to_migrate(tmp_path), tmp_path / "node/var/lib/kubelet"
     memory = kubelet / "memory_manager_state"
@@ -501,7 +508,7 @@ def list_files(directory):
     return {path: path.read_bytes() for path in paths if path.is_file() and path.suffix != ".pid"}
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("command", ["import", "export"])
 def test_migration_whose_write_fails_changes_no_file(tmp_path, capsys, monkeypatch, command):
     options = create_node_to_migrate(tmp_path)

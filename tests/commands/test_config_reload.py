@@ -41,6 +41,7 @@ def test_reload_with_invalid_configuration_fails_and_keeps_the_previous_configur
         assert not status["ready"]
 
 
+@pytest.mark.long(light=True)
 def test_reload_says_what_it_has_not_applied(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "1"))
@@ -63,6 +64,7 @@ def test_reload_says_what_it_has_not_applied(tmp_path: Path) -> None:
         assert (done.returncode, "differ" in done.stdout) == (0, False)
 
 
+@pytest.mark.long(light=True)
 def test_reload_says_that_the_agent_is_not_ready(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["sources"] = {"manifests": {"path": str(tmp_path / "missing")}}

@@ -144,6 +144,7 @@ def test_agent_and_commands_do_not_import_the_renderer() -> None:
     assert not {"rich", "markdown_it", "pygments"}.intersection(modules)
 
 
+@pytest.mark.long(light=True)
 def test_shell_completes_page_names() -> None:
     request = {"_PINFOLD_COMPLETE": "bash_complete", "COMP_WORDS": "pinfold docs troub", "COMP_CWORD": "2"}
     result = subprocess.run(

@@ -54,6 +54,7 @@ def test_failure_is_reported_with_a_hint_and_exit_status(tmp_path: Path) -> None
     assert "2 failures" in result.output
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("is_published", [False, True])
 def test_doctor_says_why_a_machine_with_sparse_numa_ids_gets_no_pods(tmp_path: Path, is_published: bool) -> None:
     root = tmp_path / "machine"
@@ -81,6 +82,7 @@ def test_doctor_supports_json_output(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.long(light=True)
 def test_doctor_probes_the_kubelet_pods_api_socket(tmp_path: Path) -> None:
     path, root = tmp_path / "pods.sock", tmp_path / "machine"
     copy_fixture(TWO_SOCKETS, root)
@@ -180,7 +182,7 @@ def test_doctor_warns_when_isolcpus_conflicts_with_the_configuration(
     assert warning in output if warning else "node.isolatedCPUs" not in output
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("handler", "changes", "expected"),
     [

@@ -60,6 +60,7 @@ def fail_to_start(agent):
     assert agent.process.wait() > 0
 
 
+@pytest.mark.long(light=True)
 def test_new_running_and_stopped_agents_pass_and_a_killed_one_fails(agent):
     agent.config["http"] = {"port": reserve_port()}
     assert invoke(agent, command).stdout.endswith("0 warnings: pinfold can run on this node; no agent is running\n")
@@ -75,6 +76,7 @@ def test_new_running_and_stopped_agents_pass_and_a_killed_one_fails(agent):
     assert invoke(agent, check).return_value == 0
 
 
+@pytest.mark.long(light=True)
 def test_killed_agent_fails_although_its_control_socket_was_deleted(agent, tmp_path):
     with launched(agent):
         agent.kill()
@@ -110,6 +112,7 @@ def test_agent_that_hangs_before_it_has_its_lock_fails(agent, tmp_path, options,
         assert finding == NOT_RUNNING
 
 
+@pytest.mark.long(light=True)
 def test_stopped_process_hangs(agent, monkeypatch):
     monkeypatch.setattr(doctor_agent, "TIMEOUT_SECONDS", 0.2)
     with launched(agent):
@@ -129,6 +132,7 @@ def test_blocked_loop_hangs_before_the_liveness_probe_fails(agent, monkeypatch):
     assert ") hangs: " in failure
 
 
+@pytest.mark.long(light=True)
 def test_agent_whose_socket_was_replaced_fails(agent, tmp_path):
     with launched(agent):
         with socket.create_server(str(tmp_path / "other.sock"), family=socket.AF_UNIX):
@@ -144,7 +148,7 @@ def test_agent_that_has_its_lock_but_no_socket_fails(agent):
     assert "still starting, hangs" in failure
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [

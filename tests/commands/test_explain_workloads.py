@@ -79,6 +79,7 @@ def test_linting_a_directory_skips_non_pod_manifests(run: Run, tmp_path: Path) -
     assert (status, "export.yaml: no pod found: the input is empty" in err) == (2, True)
 
 
+@pytest.mark.long(light=True)
 def test_status_and_queues_commands_report_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
     (empty := tmp_path / "export.yaml").write_text("")
     assert f"{empty}: no pod found" in run("status", *socket(agent), "-f", empty)[2]

@@ -93,6 +93,7 @@ def test_bundle_contains_no_workload_names(archive: Path) -> None:
             assert secret.encode() not in content, f"{name} contains {secret}"
 
 
+@pytest.mark.long(light=True)
 def test_decisions_in_the_bundle_replay_with_the_same_outcome(agent: Agent, archive: Path, tmp_path: Path) -> None:
     done = run_pinfold("replay", "--check", archive)
     assert done.returncode == 0, done.stdout
@@ -107,6 +108,7 @@ def test_decisions_in_the_bundle_replay_with_the_same_outcome(agent: Agent, arch
     assert done.stdout.split()[1] == str(len(records))
 
 
+@pytest.mark.long(light=True)
 def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None:
     lines = (
         read_archive_files(archive)["decisions.jsonl"]
@@ -120,6 +122,7 @@ def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None
     assert "1-2,17-18" in done.stdout
 
 
+@pytest.mark.long(light=True)
 def test_state_and_topology_in_a_redacted_bundle_are_readable(agent: Agent, archive: Path) -> None:
     state = decode(read_archive_files(archive)["pinfold_state"])
     held = [str(sets) for entries in state.grants.cpu.entries.values() for sets in entries.values()]
@@ -171,6 +174,7 @@ def test_bundle_is_collected_despite_missing_agent_and_damaged_state(tmp_path: P
     assert "topology.json" in read_archive_index(path)["files"]
 
 
+@pytest.mark.long(light=True)
 def test_existing_output_file_is_not_overwritten(agent: Agent, archive: Path) -> None:
     done = run_gather(agent, archive)
     assert done.returncode == 2

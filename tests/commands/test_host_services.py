@@ -194,6 +194,7 @@ def test_kubelet_cgroup_root_that_maps_to_a_host_unit_is_rejected(host: Host) ->
     assert "is inside system.slice" in str(host.run("--apply").exception)
 
 
+@pytest.mark.long(light=True)
 def test_shared_flag_lets_host_services_use_the_shared_pool(host: Host, tmp_path: Path) -> None:
     with running(tmp_path / "agent", node={"root": str(TWO_SOCKETS)}, reservedSystemCPUs="0,16") as agent:
         agent.manifest("db", pod_text("db", "4"))

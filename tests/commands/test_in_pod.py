@@ -50,6 +50,7 @@ def test_invalid_configuration_fails_without_a_usable_fallback(agent, tmp_path, 
     assert "fallback" not in output.replace(str(tmp_path), "")
 
 
+@pytest.mark.long(light=True)
 def test_agent_starts_from_the_initial_config_with_the_drop_ins_and_reloads_the_main_config(agent, tmp_path):
     agent.config["reservedSystemCPUs"] = "1"
     (tmp_path / "revision").mkdir()
@@ -83,6 +84,7 @@ def test_main_config_can_be_the_fallback_of_an_invalid_initial_config(agent, tmp
         assert agent.status()["cpus"]["reserved"] == "0"
 
 
+@pytest.mark.long(light=True)
 def test_observe_mode_does_not_persist_simulated_allocations(tmp_path):
     host = Host(tmp_path)
     kubeadm(host)
@@ -110,6 +112,7 @@ def test_hints_inside_a_pod_do_not_mention_systemctl(tmp_path):
         assert "systemctl" not in output
 
 
+@pytest.mark.long(light=True)
 def test_gather_command_inside_a_pod_prints_download_instructions(agent, tmp_path):
     status, output = pinfold("gather", "--config", agent.write_config(), "-o", tmp_path / "a.tar.gz")
     assert status == 0

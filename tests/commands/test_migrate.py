@@ -145,6 +145,7 @@ def test_unreadable_kubelet_config_is_not_treated_as_policy_none(tmp_path, logge
     assert "the kubelet's settings were not found" in logged()
 
 
+@pytest.mark.long(light=True)
 def test_import_stops_the_agent_and_replaces_its_state(tmp_path):
     node = Node(tmp_path)
     with launched(Agent(tmp_path, {"node": node.config["node"]})) as agent:

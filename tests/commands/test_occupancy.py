@@ -51,6 +51,7 @@ def test_table_shows_the_four_sizes_of_a_deferred_resize(agent: Agent, capsys, m
     )
 
 
+@pytest.mark.long(light=True)
 def test_pod_argument_selects_pods_in_text_and_json(agent: Agent, capsys) -> None:
     socket = "--socket", agent.directory / "node.sock"
     status, text = occupancy(capsys, *socket, "pod/batch")
@@ -86,6 +87,7 @@ def test_filtered_watch_ignores_changes_of_other_pods(tmp_path: Path) -> None:
     assert (first["pods"], [pod["name"] for pod in second["pods"].values()]) == ({}, ["db"])
 
 
+@pytest.mark.long(light=True)
 def test_watch_prints_each_full_report_on_one_line(agent: Agent) -> None:
     command = [
         sys.executable,

@@ -76,6 +76,7 @@ def test_pin_avoids_the_cpus_of_other_units_or_names_them(machine):
         assert machine.pin(cpu="7")[-1].startswith("CPU conflict: aff.service (CPUAffinity=1) shares exclusive CPU 1")
 
 
+@pytest.mark.long(light=True)
 def test_running_service_is_pinned_only_after_its_restart(node):
     node.restart()
     first, second = node.pin("alias", cpu="2", memory="1Gi")
@@ -86,7 +87,7 @@ def test_running_service_is_pinned_only_after_its_restart(node):
     assert (node.cpus(), node.pods()["db"]["enforcement"], node.pods()["db"]["phase"]) == ("1-2", "applied", "running")
 
 
-@pytest.mark.sampled(every=3, first=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("commands", "queue", "preemptibility"),
     [
@@ -136,11 +137,12 @@ def test_pinning_a_container_creates_only_a_systemd_slice(node):
     assert (node.files(), node.hierarchy.children(ROOT)) == ({}, [])
 
 
+@pytest.mark.long(light=True)
 def test_fractional_cpu_request_is_reported_as_shared(node):
     assert node.pin(cpu="500m", memory="1Gi")[0].startswith("db.service: shared CPUs 0-7")
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("count", [1, 4])
 def test_repeated_pin_command_resizes_the_service_without_a_feature_gate(pinned, count):
     assert pinned.pin(cpu=str(count))[1] == "The workload is now running on these CPUs"
@@ -149,7 +151,7 @@ def test_repeated_pin_command_resizes_the_service_without_a_feature_gate(pinned,
     assert "memory: 1Gi" in (pinned.manifests / "pin-db.yaml").read_text()
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("name", "container", "cpu", "status", "message"),
     [
@@ -192,6 +194,7 @@ def test_a_unit_with_conflicting_settings_is_rejected(node, settings, message):
     assert (node.pods(), node.files()) == ({}, {})
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -208,6 +211,7 @@ def test_an_equal_limit_is_accepted_until_a_resize_grows_past_it(node, settings)
     assert node.files() == before
 
 
+@pytest.mark.long(light=True)
 def test_a_systemd_without_the_obsolete_memory_limit_can_pin(node):
     del node.db["MemoryLimit"]
     assert node.pin(cpu="1", memory="1Gi")[0].startswith("db.service: exclusive CPU 1")
@@ -251,6 +255,7 @@ def test_a_limit_that_only_the_reload_reveals_rolls_the_pin_back(node):
     assert (node.pods(), node.files()) == ({}, {})
 
 
+@pytest.mark.long(light=True)
 def test_all_pins_together_must_fit_the_limits_of_the_parent_slice(node):
     node.others["pinfold.slice"] = {"CPUQuotaPerSecUSec": 2_000_000}
     node.pin(cpu="2", memory="1Gi")
@@ -265,6 +270,7 @@ def test_pinning_does_not_bypass_the_limits_of_a_template_slice(node, limit):
         node.pin("web@a", cpu="1", memory="1Gi")
 
 
+@pytest.mark.long(light=True)
 def test_a_realtime_service_is_rejected_only_if_it_would_fail_to_start(node):
     node.db["CPUSchedulingPolicy"] = os.SCHED_FIFO
     usual, node.host = node.host, replace(node.host, forbids_realtime=lambda: True)
@@ -294,7 +300,7 @@ def test_the_hint_names_what_can_be_pinned_instead(node, name, hint):
     assert hint in caught.value.hint
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("group", "file", "text", "reason"),
     [
@@ -342,7 +348,7 @@ def problems(node):
     return "; ".join(node.host.agent.call("status", {})["problems"])
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("state", "words"), [("not-found", "does not exist"), ("masked", "is masked")])
 @pytest.mark.parametrize("is_running", [True, False])
 def test_status_names_a_pin_without_a_unit(pinned, state, words, is_running):
@@ -356,7 +362,7 @@ def test_status_names_a_pin_without_a_unit(pinned, state, words, is_running):
     assert (problems(pinned), pinned.pods(), pinned.files()) == ("", {}, {})
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("is_resize", [False, True])
 def test_a_new_pin_on_a_full_host_gets_the_cpus_of_a_deleted_unit(pinned, is_resize):
     if is_resize:
@@ -371,7 +377,7 @@ def test_a_new_pin_on_a_full_host_gets_the_cpus_of_a_deleted_unit(pinned, is_res
     assert "`pinfold unpin db.service`" in problems(pinned)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("case", ["stopped", "deleted but running", "running outside its slice"])
 def test_a_pin_keeps_its_cpus_while_its_unit_exists_or_runs(pinned, case):
     if case == "stopped":
@@ -386,7 +392,7 @@ def test_a_pin_keeps_its_cpus_while_its_unit_exists_or_runs(pinned, case):
     assert pinned.pods()["db"]["cpus"] == "1-2"
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("seconds", "hangs", "abandoned"), [(59, False, ()), (61, False, ("pin.db",)), (61, True, ())])
 def test_a_pin_is_abandoned_only_if_systemd_keeps_reporting_no_unit(pinned, seconds, hangs, abandoned):
     clock, bus = [0.0], SystemdBus(pinned.folder, timeout_seconds=0.2 if hangs else 60)
@@ -403,6 +409,7 @@ def test_a_pin_is_abandoned_only_if_systemd_keeps_reporting_no_unit(pinned, seco
     assert watch.abandoned() == abandoned
 
 
+@pytest.mark.long(light=True)
 def test_unpin_removes_a_drop_in_without_a_pod_and_its_hidden_limits(pinned):
     pinned.stop()
     (pinned.manifests / "pin-db.yaml").unlink()
@@ -421,7 +428,7 @@ def shrink_machine(node, cpus):
     return nodes.managers(nodes.machine({0: cpus}))
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("online", ["0-1,3-7", "0,3-7"])
 def test_a_service_whose_cpus_are_offline_is_not_applied_until_the_next_boot(machine, online):
     with machine.agent():
@@ -440,7 +447,7 @@ def test_a_service_whose_cpus_are_offline_is_not_applied_until_the_next_boot(mac
         assert machine.host.agent.call("status", {})["ready"]
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("how", ["reboot", "repair"])
 def test_a_deleted_unit_does_not_keep_a_cpu_from_a_service_that_has_lost_its_own(machine, how):
     with machine.agent():
@@ -474,6 +481,7 @@ def test_pin_waits_while_the_kernel_reclaims_a_large_page_cache(pinned):
     assert (int((group / "memory.max").read_text()), len(attempts)) == (64 << 20, 4)
 
 
+@pytest.mark.long(light=True)
 def test_pin_is_rolled_back_if_another_drop_in_overrides_the_slice(node):
     node.overriding_slice = "system.slice"
     with pytest.raises(AgentError, match=r"another drop-in overrides zz-pinfold\.conf and sets Slice=system\.slice"):
@@ -481,6 +489,7 @@ def test_pin_is_rolled_back_if_another_drop_in_overrides_the_slice(node):
     assert (node.pods(), node.files()) == ({}, {})
 
 
+@pytest.mark.long(light=True)
 def test_rollback_makes_systemd_forget_the_removed_slice_setting(node):
     def remove_manifest_during_reload(member, body):
         if member == "Reload":
@@ -507,6 +516,7 @@ def test_pin_command_does_not_overwrite_unrelated_manifests_or_pods(node):
     assert node.files() == before
 
 
+@pytest.mark.long(light=True)
 def test_a_memory_limit_below_the_usage_is_rejected(pinned):
     group = pinned.kernel.root / ROOT / SLICE
     (group / "memory.current").write_text(str(512 << 20))
@@ -586,6 +596,7 @@ def problems_and_explanation(node):
     return " ".join(problems), " ".join(node.host.agent.call("explain", {"pod": "db"})["pods"][0]["text"].split())
 
 
+@pytest.mark.long(light=True)
 def test_oom_kills_are_a_problem_until_the_limit_changes(pinned):
     assert problems_and_explanation(pinned)[0] == ""
     (pinned.kernel.root / ROOT / SLICE / "memory.events").write_text("oom 9\noom_kill 5\noom_group_kill 0\n")
@@ -605,7 +616,7 @@ def test_an_oom_kill_below_the_limit_names_the_numa_node(machine):
                 assert ("NUMA node 0 probably ran out" in text, "to raise it" in text) == (is_below, not is_below)
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_a_running_service_moves_only_to_a_numa_node_that_can_hold_it(machine, is_pinned):
     write_meminfo(machine.folder, 0, free_mib=100)
@@ -634,6 +645,7 @@ def test_hugepages_that_processes_share_count_once(tmp_path):
     assert read_usage_by_node([tmp_path], tmp_path) == {"memory": {}, "hugepages-2Mi": {0: 4 << 20, 1: 10 << 20}}
 
 
+@pytest.mark.long(light=True)
 def test_a_failed_unit_is_a_problem_until_it_runs_again(pinned):
     pinned.stop()
     assert problems_and_explanation(pinned)[0] == ""
@@ -652,6 +664,7 @@ def test_a_command_that_sets_its_own_cpus_is_rejected(node, setting):
     assert (f"remove it from {setting}=" in raised.value.hint, node.files()) == (True, {})
 
 
+@pytest.mark.long(light=True)
 def test_pin_says_if_the_search_for_taskset_gave_up(node):
     (script := node.folder / "start").write_text("#!/bin/sh\n" + "#" * 300_000 + "\ntaskset -c 2 db\n")
     node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", str(script)])]
@@ -713,6 +726,7 @@ def test_an_affinity_that_the_agent_remembers_counts_only_while_its_process_runs
         assert "exclusive CPU 1" in machine.pin(cpu="1")[0]
 
 
+@pytest.mark.long(light=True)
 def test_the_environment_and_directory_of_the_unit_are_used_to_read_its_script(node):
     (node.folder / "defaults").write_text('# comment\nCPUS="2-3"\n')
     (node.folder / "start").write_text('[ -n "$CPUS" ] && exec $TOOL -c "$CPUS" db\nexec db\n')
@@ -725,7 +739,7 @@ def test_the_environment_and_directory_of_the_unit_are_used_to_read_its_script(n
     assert "exclusive CPU 1" in node.pin(cpu="1")[0]
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("command", "may_fail", "is_rejected"),
     [
@@ -753,6 +767,7 @@ def test_a_running_script_may_bind_its_memory_unless_the_pin_does(machine):
         assert "exclusive CPU 1" in machine.pin(cpu="1")[0]
 
 
+@pytest.mark.long(light=True)
 def test_a_service_that_inherits_the_affinity_of_systemd_can_be_pinned(node):
     node.restart()
     node.threads |= dict.fromkeys((1, PID), CPUSet.parse("0"))
@@ -766,7 +781,7 @@ def test_a_service_that_already_runs_in_its_slice_can_be_resized_despite_its_own
     assert "exclusive CPUs 1-3" in pinned.pin(cpu="3")[0]
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("manager", "manager_cpuset", "threads", "reason"),
     [
@@ -816,6 +831,7 @@ def test_status_reports_main_process_outside_the_unit_cgroup(pinned):
     assert "has left the unit's cgroup" in pinned.pods()["db"]["enforcementReason"]
 
 
+@pytest.mark.long(light=True)
 def test_status_reports_unit_cpuset_narrower_than_the_allocation(pinned):
     pinned.kernel.write(pinned.kernel.root / ROOT / SLICE / "db.service/cpuset.cpus", "2")
     assert "the CPUs are 2, not 1-2; remove AllowedCPUs=" in pinned.pods()["db"]["enforcementReason"]
@@ -829,6 +845,7 @@ def test_status_reports_threads_with_mismatched_cpu_affinity(pinned):
     assert "remove CPUAffinity=" in pinned.pods()["db"]["enforcementReason"]
 
 
+@pytest.mark.long(light=True)
 def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
     lines = pinned.unpin()
     assert "CPUs stay allocated" in lines[0]
@@ -850,6 +867,7 @@ def test_pin_command_cancels_a_pending_unpin(pinned):
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 
+@pytest.mark.long(light=True)
 def test_deleting_a_manifest_releases_cpus_without_stopping_the_slice(pinned):
     pinned.stop()
     (pinned.manifests / "pin-db.yaml").unlink()
@@ -872,6 +890,7 @@ def test_service_stays_pinned_after_a_reboot_that_loses_agent_state(machine):
         assert (machine.cpus(), machine.pods()["db"]["enforcement"]) == ("2-3", "applied")
 
 
+@pytest.mark.long(light=True)
 def test_persisted_cpuset_is_removed_after_unpin_and_reboot(machine):
     with machine.agent():
         machine.pin(cpu="2", memory="1Gi")
@@ -882,6 +901,7 @@ def test_persisted_cpuset_is_removed_after_unpin_and_reboot(machine):
         assert (machine.pods(), machine.files()) == ({}, {})
 
 
+@pytest.mark.long(light=True)
 def test_persisted_cpuset_is_cleared_when_the_cpu_policy_becomes_none(machine):
     with machine.agent():
         machine.pin(cpu="2", memory="1Gi")

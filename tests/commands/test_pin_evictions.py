@@ -119,6 +119,7 @@ def test_a_first_pin_that_another_drop_in_overrides_evicts_nothing(host):
     assert (host.settle(), list(host.pods())) == ((), ["shop"])
 
 
+@pytest.mark.long(light=True)
 def test_unpin_starts_an_evicted_service_and_says_so(host):
     host.pin("db", cpu="6", queue="small", preemptible=True)
     host.start("db")
@@ -129,6 +130,7 @@ def test_unpin_starts_an_evicted_service_and_says_so(host):
     assert host.db["ControlGroup"] == "/system.slice/db.service"
 
 
+@pytest.mark.long(light=True)
 def test_nothing_is_evicted_while_systemd_does_not_tell_what_depends_on_the_victim(host):
     host.pin("db", cpu="6", queue="small", preemptible=True)
     host.start("db")
@@ -186,7 +188,7 @@ def test_service_that_runs_in_spite_of_its_hold_is_a_problem_until_it_returns(ho
     assert host.reclaim.problems() == ()
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("fault", ["reload", "foreign manifest"])
 def test_unpin_that_fails_changes_nothing(host, fault):
     host.pin("db", cpu="2")

@@ -164,6 +164,7 @@ def test_a_pin_stays_in_its_queue_if_its_new_size_does_not_fit(host):
         host.pin("db", prefer="whole-cores")  # like any resize that requests no more, this needs no room in the queue
 
 
+@pytest.mark.long(light=True)
 def test_new_preferences_do_not_move_a_pin_between_shared_and_exclusive_cpus(host):
     with host.running():
         host.pin("db", cpu="2", prefer="whole-cores")
@@ -195,6 +196,7 @@ def test_a_resize_that_another_drop_in_would_undo_is_rejected_before_it_frees_cp
         assert host.observe() == before
 
 
+@pytest.mark.long(light=True)
 def test_a_running_pod_that_is_admitted_anew_keeps_a_limit_that_covers_its_usage(host):
     with host.running():
         host.pin("db", cpu="2", memory="1Gi")
@@ -222,6 +224,7 @@ def test_a_pin_that_has_lost_its_memory_limit_can_be_resized_again(host):
         check_pin(host, "db", {"cpu": "4", "prefer": "whole-cores"})
 
 
+@pytest.mark.long(light=True)
 def test_only_a_lower_memory_limit_is_compared_with_the_usage(host):
     with host.running():
         host.pin("db", cpu="2", memory="1Gi")

@@ -30,6 +30,7 @@ def run(capsys: pytest.CaptureFixture[str], *arguments: object) -> tuple[object,
     return exited.value.code, "".join(capsys.readouterr())
 
 
+@pytest.mark.long(light=True)
 def test_every_view_states_a_verdict_once_and_in_cpus(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     objects = tmp_path / "queues.yaml"
     objects.write_text(yaml.safe_dump(clusters.queue("team", cpu_limit=4000)))
@@ -102,6 +103,7 @@ def test_other_errors_of_the_managers_have_their_line(tmp_path, capsys, faulty) 
         assert f"error: {config}:4: " in run(capsys, *command, "--sample", "--config", config)[1]
 
 
+@pytest.mark.long(light=True)
 def test_reload_and_start_name_the_line(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["reservedSystemCPUs"] = "99"
@@ -140,6 +142,7 @@ def test_mistyped_score_weight_is_a_warning(capsys: pytest.CaptureFixture[str]) 
     assert (status, re.findall(r"a weight for (\S+),", output)) == (0, ["cpus", "hugepages-2M"])
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("resources", "is_problem"), [(("cpu", "memory"), False), (("cpu",), True)])
 def test_queue_page_has_problems_only_if_the_agent_does(tmp_path, resources, is_problem) -> None:
     bounds = {name: {"quota": 500, "limit": -1} for name in resources}  # 500 causes a note about the unit
@@ -189,6 +192,7 @@ def test_suggested_pod_level_resources_pin_the_main_container(tmp_path, capsys, 
     assert re.search(r"main  CPUs \S+ \(exclusive", output), output
 
 
+@pytest.mark.long(light=True)
 def test_status_has_sentences_and_its_json_has_the_kubelets_texts(tmp_path, capsys):
     spec = {"resources": {"limits": {"cpu": 4, "memory": "1Gi"}}, "containers": [{"name": "main", "image": "none"}]}
     config = {"topologyManagerPolicy": "best-effort", "topologyManagerScope": "pod"}

@@ -166,7 +166,7 @@ def test_commands_read_the_configuration_that_the_agent_was_given(directory: Pat
         assert find_config(None) == directory / "config.yaml"
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("has_run", [False, True])
 def test_start_that_fails_leaves_the_directory_as_it_was(directory: Path, tmp_path: Path, has_run: bool) -> None:
     if has_run:
@@ -179,6 +179,7 @@ def test_start_that_fails_leaves_the_directory_as_it_was(directory: Path, tmp_pa
     assert directory.exists() is has_run
 
 
+@pytest.mark.long(light=True)
 def test_topology_and_config_check_show_the_sample_machine(directory: Path, capsys) -> None:
     def output(*arguments):
         with pytest.raises(SystemExit) as ended:

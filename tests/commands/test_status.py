@@ -113,6 +113,7 @@ def test_file_paths_are_distinguished_from_pod_names(text: str, file: bool) -> N
     assert is_file_argument(text) is file
 
 
+@pytest.mark.long(light=True)
 def test_file_above_the_agents_size_limit_is_explained(invoke, tmp_path: Path) -> None:
     """kubectl's output for a whole node can be that large."""
     file = tmp_path / "pods.yaml"
@@ -124,6 +125,7 @@ def test_file_above_the_agents_size_limit_is_explained(invoke, tmp_path: Path) -
     assert not err
 
 
+@pytest.mark.long(light=True)
 def test_status_starts_without_importing_the_policies_or_yaml():
     program = "import sys, agent.cli, agent.commands.status; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()

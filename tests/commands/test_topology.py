@@ -33,6 +33,7 @@ def test_text_output_matches_the_golden_file(capsys: pytest.CaptureFixture[str])
     assert run(capsys, "--sysroot", str(machine)) == (0, (machine / "topology.golden").read_text(encoding="utf-8"), "")
 
 
+@pytest.mark.long(light=True)
 def test_capture_directory_and_its_archive_give_the_same_json(capsys: pytest.CaptureFixture[str]) -> None:
     from_directory = run(capsys, "--sysroot", str(FIXTURES / "two-socket-smt"), "-o", "json")
     from_archive = run(capsys, "--sysroot", str(EXAMPLE_ARCHIVE), "-o", "json")
@@ -40,6 +41,7 @@ def test_capture_directory_and_its_archive_give_the_same_json(capsys: pytest.Cap
     assert json.loads(from_archive[1])["counts"]["cores"] == 16
 
 
+@pytest.mark.long(light=True)
 def test_svg_output_is_well_formed(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "--sysroot", str(EXAMPLE_ARCHIVE), "--output", "svg")
     assert status == 0

@@ -144,6 +144,7 @@ def test_hung_disk_keeps_the_previous_result(tmp_path, monkeypatch):
         recovered.set()
 
 
+@pytest.mark.long(light=True)
 def test_running_agent_notices_an_edit_and_doctor_warns(tmp_path):
     with running(tmp_path) as agent:
         agent.config["topologyManagerPolicy"] = "restricted"

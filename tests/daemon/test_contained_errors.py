@@ -126,7 +126,7 @@ def worker(tmp_path, monkeypatch):
     worker.kill()
 
 
-@pytest.mark.sampled(every=4)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("part", PARTS)
 def test_pod_is_pinned_and_the_error_is_a_problem_until_it_ends(worker, monkeypatch, part):
     with monkeypatch.context() as patch:
@@ -166,6 +166,7 @@ def test_preview_of_a_pin_has_its_verdict_although_advice_fails(worker, monkeypa
     assert "ZeroDivisionError" in preview["text"]
 
 
+@pytest.mark.long(light=True)
 def test_irqs_are_isolated_while_the_scan_of_the_services_fails(worker, monkeypatch):
     break_part(monkeypatch, "node.host.processes:AffinityReader.read_cgroups")
     worker.sighup(enforcement={"hostIsolation": True})

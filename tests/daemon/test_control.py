@@ -56,6 +56,7 @@ def test_exec_finished_request_requires_one_integer_exit_status(ended: dict[str,
         ExecFinished.decode({"uid": "u", "container": "c", **ended})
 
 
+@pytest.mark.long(light=True)
 def test_explain_accepts_maximum_size_manifest_with_non_ascii_text(agent: Agent, tmp_path: Path) -> None:
     text = pod_text("web", "2")
     rest = MAX_BYTES - len(text) - len("# \n")

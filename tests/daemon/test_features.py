@@ -174,7 +174,7 @@ def test_rejection_that_could_not_be_recorded_stands_when_its_queue_disappears(h
     assert host.sizes() == {}
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("hook", [hook for hook in HOOKS if hook in vars(HostReclaim)])
 def test_evicted_service_stays_stopped_while_reclaim_fails(host, hook):
     host.put("pin.batch", "batch", 5, "preemptible", runs=True)
@@ -233,6 +233,7 @@ def test_failure_is_logged_once(host, caplog):
     assert len([record for record in caplog.records if record.exc_info]) == 1
 
 
+@pytest.mark.long(light=True)
 def test_agent_without_queues_lets_the_services_of_earlier_evictions_start(tmp_path):
     state = tmp_path / "state"
     state.mkdir(0o700)

@@ -365,7 +365,7 @@ def run(number: int, examples: int, *machine) -> None:
 
 @pytest.mark.parametrize(
     ("number", "examples"),
-    [(0, 4), pytest.param(1, 56, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
+    [(0, 2), pytest.param(1, 58, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
 )
 def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
     run(number, examples)

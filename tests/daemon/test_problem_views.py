@@ -148,7 +148,7 @@ def test_problem_appears_in_every_view(kind, tmp_path, run):
     assert selects((target["expr"] for panel in panels for target in panel.get("targets", ())), kind)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("name", "text"),
     [("new.yaml", pod_text("api", "2", memory="2GB")), ("new.yaml", "kind: ["), ("new.txt", pod_text("api", "2"))],
@@ -164,6 +164,7 @@ def test_pod_that_was_never_admitted_has_the_problem_of_its_file(name, text, tmp
         assert problem not in run("status", "db")[1]
 
 
+@pytest.mark.long(light=True)
 def test_doctor_names_rejected_pods_resizes_and_edits(tmp_path, run):
     for name, cpus in (("db", "2"), ("web", "2"), ("large", "99")):
         write(tmp_path / f"manifests/{name}.yaml", pod_text(name, cpus))
@@ -177,7 +178,7 @@ def test_doctor_names_rejected_pods_resizes_and_edits(tmp_path, run):
         assert "keeps running unchanged" in run("status", "web")[1]
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("")], ids=["deleted", "emptied"])
 @pytest.mark.parametrize(("suffixes", "origin"), [([""], "pinfold_state.previous"), (["", ".previous"], "the cgroups")])
 def test_recovery_is_reported_across_restarts_until_it_is_dismissed(damage, suffixes, origin, tmp_path):
@@ -202,6 +203,7 @@ def test_doctor_names_the_line_of_a_setting_that_the_machine_rejects(tmp_path, r
     assert re.search(rf"failure +machine +{path}:\d+: reservedSystemCPUs", run("doctor")[1])
 
 
+@pytest.mark.long(light=True)
 def test_checkpoint_that_is_damaged_under_a_running_agent_is_rewritten_and_reported(tmp_path):
     write(tmp_path / "manifests/db.yaml", pod_text("db", "2"))
     with running(tmp_path) as agent:
@@ -219,6 +221,7 @@ def test_status_suggests_an_invalid_pod_of_another_namespace(tmp_path, run):
         assert "did you mean shop/api?" in run("status", "api")[1]
 
 
+@pytest.mark.long(light=True)
 def test_metadata_beyond_the_limit_of_the_check_is_a_problem(tmp_path, run):
     pod = yaml.safe_load(pod_text("db", "2"))
     pod["metadata"]["labels"] = {f"key{number}": "a" for number in range(201)}

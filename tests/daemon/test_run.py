@@ -36,6 +36,7 @@ def test_invalid_manifest_is_reported_and_others_are_admitted(tmp_path: Path) ->
         assert status["ready"]
 
 
+@pytest.mark.long(light=True)
 def test_partially_written_manifest_keeps_its_pods(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
@@ -48,6 +49,7 @@ def test_partially_written_manifest_keeps_its_pods(tmp_path: Path) -> None:
         assert agent.cpus() == {"db": "1,17"}
 
 
+@pytest.mark.long(light=True)
 def test_two_manifests_with_one_uid_are_distinguished_by_name(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2", uid="same"))
@@ -58,6 +60,7 @@ def test_two_manifests_with_one_uid_are_distinguished_by_name(tmp_path: Path) ->
         assert agent.cpus() == {"a": "1,17"}
 
 
+@pytest.mark.long(light=True)
 def test_oversized_pod_rejection_reports_requested_and_available_cpus(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("huge", pod_text("huge", "64"))
@@ -68,6 +71,7 @@ def test_oversized_pod_rejection_reports_requested_and_available_cpus(tmp_path: 
         assert "would fit: cpu 31 instead of 64" in answer["text"]
 
 
+@pytest.mark.long(light=True)
 def test_rejected_pod_is_retried_when_resources_are_freed(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "20"))
@@ -88,6 +92,7 @@ def test_rejects_pod_that_api_server_would_reject(tmp_path: Path) -> None:
         assert "requests[cpu]" in refused["message"]
 
 
+@pytest.mark.long(light=True)
 def test_restart_restores_identical_state(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         for name, cpu in (("a", "3"), ("b", "4"), ("c", "")):
@@ -182,6 +187,7 @@ def test_invalid_configuration_exits_at_startup_with_error(
     assert "Traceback" not in agent.log()
 
 
+@pytest.mark.long(light=True)
 def test_sighup_applies_only_reloadable_settings(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("big", pod_text("big", "31"))
@@ -199,6 +205,7 @@ def test_sighup_applies_only_reloadable_settings(tmp_path: Path) -> None:
         agent.until_logged('"state"')
 
 
+@pytest.mark.long(light=True)
 def test_shorter_poll_periods_take_effect_on_reload(tmp_path: Path) -> None:
     def config_with_period(seconds: float) -> dict[str, Any]:
         manifests = {"path": str(tmp_path / "manifests"), "periodSeconds": seconds}
@@ -225,6 +232,7 @@ def test_sighup_during_startup_triggers_reload_after_startup(tmp_path: Path) -> 
         agent.kill()
 
 
+@pytest.mark.long(light=True)
 def test_invalid_reload_keeps_previous_configuration(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["reservedSystemCPUs"] = "77"
@@ -253,6 +261,7 @@ def test_exec_reports_why_it_cannot_run(tmp_path: Path) -> None:
             agent.control.call("make-coffee", {})
 
 
+@pytest.mark.long(light=True)
 def test_manifest_edit_other_than_resize_replaces_the_pod(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
@@ -301,6 +310,7 @@ def test_pod_survives_manifest_corruption_during_agent_downtime(tmp_path: Path) 
         agent.until(lambda status: not status["pods"])
 
 
+@pytest.mark.long(light=True)
 def test_removed_socket_files_are_recreated(tmp_path: Path) -> None:
     """For example, a cleanup job may remove the socket files."""
     with running(tmp_path) as agent:
@@ -317,6 +327,7 @@ def test_removed_socket_files_are_recreated(tmp_path: Path) -> None:
         assert not any(path.exists() for path in paths)
 
 
+@pytest.mark.long(light=True)
 def test_missing_manifest_directory_is_listed_once(tmp_path: Path) -> None:
     with running(tmp_path, sources={"manifests": {"path": str(tmp_path / "absent")}}) as agent:
         assert ["absent" in each for each in agent.status()["problems"]] == [True]

@@ -85,6 +85,7 @@ def test_agent_takes_over_from_a_killed_process_and_shows_its_problems(node):
         assert node.agent.begin_stopping()
 
 
+@pytest.mark.long(light=True)
 def test_process_replaces_the_agent_without_an_outage(node):
     with node.kubelet.running():
         node.start_agent()
@@ -317,6 +318,7 @@ def test_failed_handover_does_not_repeat_a_registration_that_is_intact(node):
         assert node.kubelet.registrations.qsize() <= 3  # the process's, and one or two of the agent
 
 
+@pytest.mark.long(light=True)
 def test_terminating_process_waits_for_a_successor_until_its_files_are_removed(node):
     with node.kubelet.running():
         process = start_both(node, "--stop-timeout=1000")
@@ -355,6 +357,7 @@ def test_unusable_directory_is_named(tmp_path):
     assert (done.returncode, f"{tmp_path}/pinfold is not a directory" in done.stderr) == (3, True)
 
 
+@pytest.mark.long(light=True)
 def test_kubelet_loses_no_id_if_the_next_agent_lists_fewer(node):
     with node.kubelet.running():
         start_both(node)

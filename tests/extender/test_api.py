@@ -194,6 +194,7 @@ def test_binding_that_hangs_blocks_neither_filter_nor_shared_pods(cluster):
         assert first.result() == {}
 
 
+@pytest.mark.long(light=True)
 def test_pod_that_is_missing_from_a_new_list_frees_its_room_and_wakes_the_next(cluster):
     cluster.events.put(event("ADDED", pod("invalid", 2, "many")))
     cluster.events.put(event("ADDED", pod("first", 3, "4")))
@@ -205,6 +206,7 @@ def test_pod_that_is_missing_from_a_new_list_frees_its_room_and_wakes_the_next(c
     assert list(patch.body["metadata"]["annotations"]) == [WAKE_ANNOTATION]
 
 
+@pytest.mark.long(light=True)
 def test_only_guaranteed_pods_wait_for_the_first_lists(tmp_path):
     cluster = Cluster()
     cluster.has_crd = False

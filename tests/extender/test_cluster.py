@@ -102,6 +102,7 @@ def test_extender_without_a_current_view_says_so_and_binds_no_guaranteed_pod(api
     wait_for_value(lambda: api.cluster.problem, "")
 
 
+@pytest.mark.long(light=True)
 def test_report_that_was_deleted_during_a_gap_in_the_watch_is_forgotten(api):
     assert api.rejecting(8) == ["n1", "n2"]
     api.reports, api.watches = api.reports[:1], "expire"

@@ -63,7 +63,7 @@ def test_cpu_that_goes_offline_during_the_read_is_omitted(root: Path, before_ope
     assert topology == read_topology(root)
 
 
-@pytest.mark.sampled(every=3, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("moment", [f"{CPU}/possible", f"{CPU}/cpu3/topology/core_id", f"{NODE}/node1/meminfo"])
 def test_cpu_that_is_briefly_offline_during_read_stays_in_topology(
     root: Path, before_open: BeforeOpen, moment: str

@@ -58,7 +58,7 @@ def test_pods_are_packed_early_if_the_pending_pods_need_the_room(sizes, fields, 
     assert pool.best(pending("new", 1), now=NOW + seconds) == best
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("others", "last"), [([1], []), ([3, 8], [5, 8])], ids=["empty", "busy"])
 def test_best_node_is_among_those_that_are_tried(others, last):
     pool, pod = Pool(MANAGERS, **{f"n{n}-": others for n in range(MAX_FEASIBLE + 1)}, last=last), pending("new", 2)

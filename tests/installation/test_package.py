@@ -64,6 +64,7 @@ def test_default_configuration_fits_the_machine(
     assert [each.level for each in check_reserved_cpus(manager.topology, manager.reserved)] == [Severity.OK]
 
 
+@pytest.mark.long(light=True)
 def test_installation_in_a_chroot_reserves_only_cpu_0(host: FakeHost) -> None:
     copy_fixture(TWO_SOCKETS / "sys", host.path("/sys"))
     host.path("/proc/1/root").unlink()

@@ -106,7 +106,7 @@ def test_client_uses_heartbeat_interval_requested_by_accountant() -> None:
     assert time.monotonic() - began >= 1
 
 
-@pytest.mark.sampled(every=6)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("seed", range(6))
 def test_reports_are_counted_exactly_once_despite_faults_and_restarts(seed: int) -> None:
     chance = random.Random(seed)

@@ -47,6 +47,7 @@ def certificate_for_other_name(ca: Pair, directory: Path) -> Pair:
     return sign(ca, directory, "misnamed", "server", "subjectAltName=DNS:elsewhere\n")
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("make", "why"),
     [
@@ -109,6 +110,7 @@ def test_proxy_environment_variables_match_go_behavior(url: str, environment: di
     assert proxy_url(ConnectionSettings(url), environment) == proxy
 
 
+@pytest.mark.long(light=True)
 def test_environment_proxy_is_used_and_named_in_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=DNS:api.invalid\n")
@@ -133,6 +135,7 @@ def test_timeout_error_includes_timeout_duration(tmp_path: Path) -> None:
         done.set()
 
 
+@pytest.mark.long(light=True)
 def test_connects_to_ipv6_address(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=IP:::1\n")

@@ -37,6 +37,7 @@ def test_unread_response_body_does_not_leak_into_next_response():
         assert server.get("/b", limit=100) == b'{"path": "/b"}'
 
 
+@pytest.mark.long(light=True)
 def test_certificate_renewal_reopens_connection_but_token_renewal_does_not(tmp_path):
     ca = make_ca(tmp_path)
     own, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "client", "first")

@@ -128,6 +128,7 @@ def encode_base64_lines(path: Path) -> str:
     return base64.encodebytes(path.read_bytes()).decode()
 
 
+@pytest.mark.long(light=True)
 def test_accepts_multiline_inline_certificates(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "admin", "kubernetes-admin")
@@ -143,6 +144,7 @@ def test_accepts_multiline_inline_certificates(tmp_path: Path) -> None:
         assert "PRIVATE" not in repr(access)
 
 
+@pytest.mark.long(light=True)
 def test_reports_expired_client_certificate(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server = make_pair(ca, tmp_path, "server", "server")
@@ -225,7 +227,7 @@ def test_plugin_failure_is_reported_with_reason(tmp_path: Path, change: dict[str
     assert caught.value.hint == change.get("installHint", caught.value.hint)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 def test_proxy_url_and_tls_server_name_settings_are_honored(tmp_path: Path, scheme: str) -> None:
     ca = make_ca(tmp_path)

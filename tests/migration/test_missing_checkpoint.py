@@ -152,6 +152,7 @@ def test_pod_between_two_restarts_gets_exclusive_cpus_again(tmp_path):
     assert len(node.start_agent().grants.cpu.entries["db"]["app"]) == 2
 
 
+@pytest.mark.long(light=True)
 def test_backup_of_an_earlier_import_does_not_replace_a_recreated_checkpoint(tmp_path):
     earlier = Node(tmp_path / "earlier", (pod("db"),), {"db": {"app": "12-13"}})
     node = Node(tmp_path / "now")

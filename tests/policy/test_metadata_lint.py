@@ -101,6 +101,7 @@ def test_keys_of_other_programs_and_those_that_pinfold_writes_get_no_warning():
     assert (advice(document), KubernetesNode().problems(pod(metadata))) == ("", ())
 
 
+@pytest.mark.long(light=True)
 def test_every_key_of_the_chart_and_the_agent_is_known():
     of_nodes = {"admission", "allocations", "allocation-details", "heartbeat", "v1", "v1alpha1"}  # and API versions
     files = [*Path(agent.__file__).parent.rglob("*.py"), *(ROOT / "charts/pinfold/templates").rglob("*.*")]

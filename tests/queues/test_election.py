@@ -309,6 +309,7 @@ def test_stable_leader_emerges_after_network_recovers(
     assert max(ends) > 30 * 50.0 + 195
 
 
+@pytest.mark.long(light=True)
 def test_election_simulation_detects_deliberately_broken_rule() -> None:
     """A control: the simulation detects a leadership term that outlasts the other candidates' wait."""
     chance = Random(1)

@@ -126,6 +126,7 @@ def resident_kib() -> int:
     return int(line.split()[1])
 
 
+@pytest.mark.long(light=True)
 def test_stalled_client_does_not_affect_other_client_groups(server: PodResourcesServer, path: Path) -> None:
     assert responds_normally(path)
     before = resident_kib()

@@ -208,6 +208,7 @@ def test_oldest_connection_is_closed_when_limit_is_exceeded(start: Start) -> Non
         one.close()
 
 
+@pytest.mark.long(light=True)
 def test_large_response_arrives_complete(start: Start) -> None:
     connection = connect(start())
     connection.request("GET", "/large")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 from agent.proto import node_v1_pb2 as v1
 from agent.serve.node_service import KEPT_REPORTS
 from tests.serve.node_service import PATIENCE_SECONDS, Served, served
@@ -60,6 +62,7 @@ def test_applying_deltas_reproduces_full_report(served: Served) -> None:
     assert reader.kinds == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE, v1.OccupancyEvent.CHANGE]
 
 
+@pytest.mark.long(light=True)
 def test_resumed_watch_sends_delta_only_if_position_is_known(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 2)))
     reader = Reader()

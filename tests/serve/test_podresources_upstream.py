@@ -103,6 +103,7 @@ def test_last_response_is_served_while_upstream_hangs(tmp_path: Path) -> None:
             wait_for_value(lambda: sample(port, "pinfold_source_readable"), 1.0)
 
 
+@pytest.mark.long(light=True)
 def test_last_response_is_served_during_upstream_outage(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", reserve_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
@@ -235,6 +236,7 @@ def test_undecodable_response_is_an_error_and_is_retried(tmp_path: Path) -> None
             server.stop(None).wait()
 
 
+@pytest.mark.long(light=True)
 def test_each_client_group_has_its_own_socket_and_rate_limit(tmp_path: Path) -> None:
     port = reserve_port()
     group = {"socket": str(tmp_path / "pr-gpu" / "kubelet.sock"), "qps": 0.001, "burst": 2}

@@ -142,6 +142,7 @@ def test_queue_server_logs_ignored_settings_and_starts(tmp_path, monkeypatch, ca
     assert ["queues.auth: a section without a value" in each.facts["problem"] for each in caplog.records] == [True]
 
 
+@pytest.mark.long(light=True)
 def test_agent_stays_ready_and_reports_ignored_settings_until_they_are_corrected(tmp_path):
     with running(tmp_path, systemReserved={"cpus": "2"}) as agent:
         status = agent.status()

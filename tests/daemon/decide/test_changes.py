@@ -321,6 +321,7 @@ def test_idle_node_causes_no_writes_or_reports(node):
 # --- modes ---
 
 
+@pytest.mark.long(light=True)
 def test_node_stays_in_released_mode_until_resume_command(node):
     node.hotplug(7)
     planned = node.call("release", apply=False)["changes"]

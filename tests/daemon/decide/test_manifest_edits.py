@@ -100,7 +100,7 @@ def test_pod_that_is_deleted_and_created_with_another_size_is_recreated(host):
     assert host.sizes() == {"db": 0.5}
 
 
-@pytest.mark.sampled(every=8)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("seed", range(8))
 def test_after_any_edits_a_running_pod_follows_its_manifest_or_status_says_why(host, seed):
     rng = random.Random(seed)

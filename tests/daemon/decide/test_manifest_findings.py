@@ -71,7 +71,7 @@ def test_no_example_of_the_manual_raises_a_problem_or_an_alert(node):
         assert not any(admitted[mark] for admitted in status["pods"] for mark in ALERTING_MARKS), pod
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.skipif(not (SHARED / "designs").is_dir(), reason="needs ../shared/designs")
 def test_no_valid_example_of_the_design_documents_raises_a_problem_or_an_alert(node):
     pods = list(find_pods(sorted((SHARED / "designs").iterdir())))

@@ -177,6 +177,7 @@ def test_waiting_pod_is_a_pending_job_of_its_queue(start):
     assert (host.service.get_shard_view().shares["a"].request.cpu, host.service.get_activity().pending_jobs) == (0, ())
 
 
+@pytest.mark.long(light=True)
 def test_waiting_pods_are_admitted_in_queue_order(start):
     host = start(queue("low", 7, priority=1), queue("high", 7, priority=2), queue("over", 1, priority=3))
     host.put("full", "", 7)

@@ -155,7 +155,7 @@ def test_rejections_that_cannot_be_saved_do_not_stop_the_agent(start):
     assert (host.reasons(), "queue_rejections" in host.problems()) == ({"big": "OverQueue"}, False)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("content", ["{", "", '{"schema": 2, "pods": []}', '{"schema": 1, "pods": [1]}', None])
 def test_unusable_file_is_kept_and_is_a_problem_and_no_rejection_is_lost(start, content):
     host = start(TEAM)

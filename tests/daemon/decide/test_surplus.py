@@ -97,6 +97,7 @@ def test_running_init_container_keeps_its_memory_through_a_repair(host):
     assert host.pinned_gib == [3, 1]
 
 
+@pytest.mark.long(light=True)
 def test_repair_that_moves_a_running_app_container_leaves_no_surplus(host):
     host.end_container("init")
     host.start_container("app")

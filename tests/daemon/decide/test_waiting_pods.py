@@ -126,6 +126,7 @@ def test_pin_without_a_unit_claims_nothing_until_its_unit_returns(start):
     assert host.sizes() == {"pin.shop": 4}
 
 
+@pytest.mark.long(light=True)
 def test_abandoned_pin_gives_way_before_a_victim_does(start):
     host = start(queue("prod", 4), queue("research", 1))
     host.put("pin.old", "", 2)
@@ -228,7 +229,7 @@ def test_simulation_for_a_hypothetical_job_evicts_only_preemptible_pods(start, l
 # --- the order within a queue ---
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("own", "kind", "other_cpus"),
     [
@@ -256,6 +257,7 @@ def test_first_waiting_pod_starts_once_its_predecessors_have_ended(start, own, k
     assert "large" in host.sizes()
 
 
+@pytest.mark.long(light=True)
 def test_later_pods_do_not_keep_the_first_one_from_its_reclaim(start):
     host = start(queue("a", 4), queue("b", 3))
     host.put("own", "a", 1)
@@ -289,6 +291,7 @@ def test_pod_that_its_queue_does_not_keep_waiting_holds_nothing_back(start, name
     assert list(host.reasons()) == [name]
 
 
+@pytest.mark.long(light=True)
 def test_held_pod_starts_when_the_limit_is_raised(start):
     host = start(queue("a", 4, 4))
     host.put("fixed", "", 2)
@@ -300,6 +303,7 @@ def test_held_pod_starts_when_the_limit_is_raised(start):
     assert list(host.reasons()) == ["large"]
 
 
+@pytest.mark.long(light=True)
 def test_pod_that_requests_nothing_is_never_held_back(start):
     host = start(queue("a", 4, 4))
     host.put("own", "a", 1)
@@ -321,6 +325,7 @@ def test_held_pod_is_told_which_running_pods_the_first_one_waits_for(start, name
     assert (hint, "priority" in hint) == (explained(host, "later")["json"]["hint"], has_priority)
 
 
+@pytest.mark.long(light=True)
 def test_held_pod_that_has_lost_its_room_is_told_that(start):
     host = start(queue("a", 5, 5), reclaim=False)
     host.put("own", "a", 2)
@@ -331,6 +336,7 @@ def test_held_pod_that_has_lost_its_room_is_told_that(start):
     assert shown(host, "later")["reason"] == explained(host, "later")["json"]["reason"] != "RoomReserved"
 
 
+@pytest.mark.long(light=True)
 def test_waiting_pods_of_a_queue_share_the_work_of_finding_its_first_one(start, monkeypatch):
     host = start(queue("top", 1), queue("a", 4, parent="top"), queue("b", 4))
     host.write("borrower", "b", 6, MARKED)
@@ -361,6 +367,7 @@ def test_verdicts_on_waiting_pods_are_reused_only_while_they_are_true(start):
     assert check().allowed
 
 
+@pytest.mark.long(light=True)
 def test_pod_with_an_invalid_preference_takes_no_fair_share(start):
     host = start(queue("a", 1), queue("b", 0), queue("c", 0))
     for number in range(5):
@@ -407,6 +414,7 @@ def test_deferred_resize_follows_the_free_cpus(start):
     assert replace(view, waiting=waiting).status()["pods"][1]["resizeMessage"] == stored.resize.message
 
 
+@pytest.mark.long(light=True)
 def test_pod_that_waits_for_a_reclaim_is_told_so(start):
     host = start()
     host.put("batch", "research", 5, MARKED, runs=True)
@@ -446,6 +454,7 @@ def test_invalid_preference_of_a_running_pin_is_a_problem(start):
     assert any("default/db keeps running unchanged" in text for text in host.call("status")["problems"])
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("in_queue", "cpus", "cause"), [("prod", 99, "prod"), ("typo", 2, "queue typo does not exist")]
 )
@@ -460,7 +469,7 @@ def test_edit_that_a_pin_cannot_follow_is_a_problem(start, in_queue, cpus, cause
     assert host.call("status")["problems"] == []
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("limit", [-1, 12])
 def test_pod_that_waits_for_its_quota_holds_back_no_preemptible_pod(tmp_path, limit):
     host = QueuedHost(tmp_path, queue("a", 10, limit), queue("b", 21), captured=TWO_SOCKETS)

@@ -240,6 +240,7 @@ def test_container_waits_for_a_part_that_a_reload_has_just_enabled(node, monkeyp
     assert node.host.values()["workqueues"] == WITHOUT_1
 
 
+@pytest.mark.long(light=True)
 def test_hung_host_write_does_not_block_containers_or_reconcile_loop(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_STALLED_SECONDS", 0.0)
     unblocked = threading.Event()
@@ -257,6 +258,7 @@ def test_hung_host_write_does_not_block_containers_or_reconcile_loop(node, monke
     assert node.settled()["hostIsolation"]["cpus"] == "1-4"
 
 
+@pytest.mark.long(light=True)
 def test_polling_restricts_new_or_reset_host_cgroups(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 3600.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
@@ -473,6 +475,7 @@ def test_only_the_irqs_that_must_move_are_read_before_a_start(many_irqs, monkeyp
     assert many_irqs.host.values()["24"] == "0,4-7"
 
 
+@pytest.mark.long(light=True)
 def test_irq_that_had_moved_unseen_leaves_the_cpus_after_the_start(many_irqs, monkeypatch):
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
     many_irqs.host.irq(100, "queue", "3")
@@ -491,7 +494,7 @@ def scans(node, monkeypatch):
     return calls
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("waiting", [None, "new", "db"], ids=["nothing waits", "a pod waits", "a resize waits"])
 def test_units_are_scanned_once_for_an_allocation_and_for_nothing_else(node, scans, waiting):
     def count_scans(event, *arguments):

@@ -43,7 +43,7 @@ def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
         assert node.list_unapplied() == []
 
 
-@pytest.mark.sampled(every=3, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("linux", KERNELS, ids=str)
 def test_pool_change_writes_no_pod_whose_containers_all_have_exclusive_cpus(node, linux):
     node.kernel.linux = linux
@@ -65,6 +65,7 @@ def test_debug_container_of_a_fully_pinned_pod_starts_in_the_shared_pool(node):
     assert node.effective(debug) == POOL
 
 
+@pytest.mark.long(light=True)
 def test_guaranteed_pod_in_the_shared_pool_is_written_but_not_its_containers(node):
     first = node.start_pod("fractions", app="0.5", side="0.2")
     with node.running():
@@ -73,6 +74,7 @@ def test_guaranteed_pod_in_the_shared_pool_is_written_but_not_its_containers(nod
     assert node.effective(first) == POOL
 
 
+@pytest.mark.long(light=True)
 def test_upgrade_and_rollback_keep_every_container_in_the_shared_pool(node):
     with node.running(inherits=False):
         pin_pod(node)
@@ -184,7 +186,7 @@ def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(no
     assert (node.enforcement.plan_writes(target), node.effective(node.web)) == ((), POOL)
 
 
-@pytest.mark.sampled(every=3, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("pod_cpus", "cpus", "mems"),
     [("", "", ""), ("0-1", "1-2", "0"), ("", "1-2", "0")],
@@ -247,7 +249,7 @@ def running_with(node, settings):
     return node.running(managers=source.rules.managers, source=source)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("event", ["hotplug", "reload", "restart"])
 def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node, event):
     settings, add_cpus = boot_with_four_cpus(node)
@@ -268,6 +270,7 @@ def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node, e
         assert (node.effective(node.web), node.daemon.call("status", {})["problems"]) == (ALL, [])
 
 
+@pytest.mark.long(light=True)
 def test_new_cpus_are_not_used_after_a_restart_with_a_cgroup_root_that_needs_a_search(tmp_path):
     node = SystemdNode(tmp_path)
     node.top = KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD, "/kubelet")

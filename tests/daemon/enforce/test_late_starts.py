@@ -333,6 +333,7 @@ def test_pinned_start_of_an_init_container_outlasts_the_agent(tmp_path, boot, la
         assert (pods_started_unpinned(node), len(node.events)) == (marked, len(marked))
 
 
+@pytest.mark.long(light=True)
 def test_mark_of_an_init_container_outlasts_restarts_until_it_has_run_pinned(tmp_path):
     with gated(tmp_path) as node:
         node.list_pod(with_init())

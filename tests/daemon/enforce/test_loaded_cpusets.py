@@ -52,7 +52,7 @@ def test_new_pinned_pod_costs_three_calls_beside_guaranteed_neighbors(node):
         assert (calls, list_misplaced(node)) == (3, [])
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("pods", "has_manifest", "moves"), [(2, False, 1), (4, False, 2), (2, True, 2)])
 def test_burst_gets_one_more_round_before_its_pass_except_beside_manifests(node, pods, has_manifest, moves):
     arriving = []
@@ -105,6 +105,7 @@ def test_resized_pod_is_loaded_before_new_pods(node):
         assert list_misplaced(node) == []
 
 
+@pytest.mark.long(light=True)
 def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):
     with node.running():
         pin_pod(node)
@@ -153,6 +154,7 @@ def test_stop_does_not_call_a_failing_systemd_for_every_pod(node):
     assert len(node.systemd.asked) == 1
 
 
+@pytest.mark.long(light=True)
 def test_cpuset_that_a_resize_reverts_is_attributed_to_the_kubelet(node):
     with node.running():
         pin_pod(node)

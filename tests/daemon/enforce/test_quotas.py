@@ -54,6 +54,7 @@ def test_sidecar_keeps_one_cpu_if_nothing_remains_and_every_view_says_so(node):
     assert "envoy" not in str(Redaction(b"key").status(status))
 
 
+@pytest.mark.long(light=True)
 def test_quotas_are_lowered_only_between_an_excess_and_low_usage_or_a_stop(node, monkeypatch):
     _, *shared = node.run_pod("db", main="1", loader="7", mesh="7", log="7")
     spec = node.pods["db"]["spec"]

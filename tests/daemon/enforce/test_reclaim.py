@@ -83,6 +83,7 @@ def test_eviction_is_shown_with_its_rule(evicting):
     assert rule in render_page(host.service.get_shard_view(), Activity(evictions=host.reclaim.evictions))
 
 
+@pytest.mark.long(light=True)
 def test_text_of_status_counts_cpus_and_json_keeps_the_schedulers_word(evicting):
     evicting.put("large", "research", 4)
     status = evicting.call("status")
@@ -102,6 +103,7 @@ def test_new_host_calls_its_queues_incomplete_only_if_other_nodes_can_report(tmp
     assert ("waiting for nodes" in render_page(view, Activity())) == accepts_remote_reports
 
 
+@pytest.mark.long(light=True)
 def test_reclaimed_room_is_kept_but_the_rest_is_not(evicting):
     host = evicting
     host.put("small", "", 1)
@@ -124,6 +126,7 @@ def test_pin_with_new_preferences_does_not_grow_into_the_room_of_the_reclaimer(s
     assert (host.sizes(), host.reasons()["pin.db"]) == ({"pin.db": 1, "batch": 4}, "RoomReserved")
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("cpu", [2, 1], ids=["with a resize", "alone"])
 def test_edit_of_the_queue_does_not_use_up_the_limit_of_the_reclaimer(start, cpu):
     host = start(queue("prod", 4, 4, priority=200), TEAMS[1])
@@ -269,6 +272,7 @@ def test_deleting_a_manifest_does_not_protect_its_processes(start):
     assert host.sizes() == {"urgent": 4}
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("moment", "signals"), [("before", 1), ("after", 2)])
 def test_crash_around_the_signal_neither_repeats_nor_loses_the_decision(start, moment, signals):
     host = start()
@@ -295,7 +299,7 @@ def test_no_signal_is_sent_before_the_decision_is_saved(start, fault):
     assert (host.evicted(), host.workloads.actions, host.views.read()[1].problems) == ([], [], ())
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("was_running", [True, False])
 def test_service_is_started_again_if_it_was_running_even_after_reclaim_is_turned_off(start, was_running):
     host = start()
@@ -349,6 +353,7 @@ def test_kubernetes_pod_is_never_a_victim(start):
     assert found == {"manifests": 1, "kubelet": 0, "apiserver": 0}
 
 
+@pytest.mark.long(light=True)
 def test_pods_that_may_evict_each_other_stop_until_a_manifest_changes(start):
     """Each department has a fair share of 0, so the rules allow a reclaim in both directions."""
     departments = (replace(queue(name, 0), over_quota_weight=ZERO) for name in "xy")

@@ -47,6 +47,7 @@ def test_systemd_is_not_asked_unless_a_victim_was_found(host):
     assert (list(host.reasons()), host.workloads.readings) == (["large"], 0)
 
 
+@pytest.mark.long(light=True)
 def test_service_is_held_before_it_is_stopped_and_until_it_is_started(host):
     holds = []
     host.workloads.on_terminate = lambda: holds.append(is_held(host))
@@ -57,6 +58,7 @@ def test_service_is_held_before_it_is_stopped_and_until_it_is_started(host):
     assert (host.workloads.actions[-1], is_held(host)) == (("start", "batch.service"), False)
 
 
+@pytest.mark.long(light=True)
 def test_unit_that_is_stopped_later_returns_although_the_agent_dies_in_that_stop(host):
     evict(host)
     plans = [StopPlan(requests=("batch.timer",), stopped=(SavedUnit("batch.timer"),))]
@@ -80,6 +82,7 @@ def test_broken_manifest_does_not_end_an_eviction_but_a_deleted_one_does(host):
     assert (host.workloads.running, is_held(host)) == ({"pin.batch"}, False)
 
 
+@pytest.mark.long(light=True)
 def test_deleted_files_are_written_again_and_a_damaged_one_lifts_the_holds(host):
     evict(host)
     shutil.rmtree(inhibitor_path(host.directory, "pin.batch").parent)
@@ -91,7 +94,7 @@ def test_deleted_files_are_written_again_and_a_damaged_one_lifts_the_holds(host)
     assert not is_held(host)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("content", [None, "{"])
 def test_victim_whose_record_was_lost_while_the_agent_was_down_is_named(host, content):
     evict(host)
@@ -103,6 +106,7 @@ def test_victim_whose_record_was_lost_while_the_agent_was_down_is_named(host, co
     assert "the record of the eviction of pin.batch is lost" in host.reclaim.problems()[-1]
 
 
+@pytest.mark.long(light=True)
 def test_stop_that_hangs_becomes_a_problem(host):
     host.workloads.kill = lambda pod: None  # systemd is still stopping the unit
     host.put("urgent", "prod", 4)
@@ -115,6 +119,7 @@ def test_stop_that_hangs_becomes_a_problem(host):
     assert (host.reclaim.problems(), host.sizes()) == ((), {"urgent": 4})
 
 
+@pytest.mark.long(light=True)
 def test_stop_is_cancelled_if_it_now_reaches_a_pin_that_is_preemptible_only_by_its_label(host):
     host.put("pin.web", "", "100m", "preemptible", runs=True)  # in no queue
     host.workloads.plan_stop = lambda pod, pins: StopPlan(stopped_pins=frozenset({"default/web"}))
@@ -130,6 +135,7 @@ def test_stop_is_cancelled_if_it_now_reaches_the_reclaimer(host):
     assert (host.evicted()[0][0], host.workloads.actions) == ("pin.batch", [])
 
 
+@pytest.mark.long(light=True)
 def test_search_and_stop_both_judge_a_reached_pin_as_it_was_admitted(host):
     host.put("pin.web", "research", "100m", "preemptible", runs=True)
     host.put("pin.web", "research", 4, "non-preemptible")  # beyond the quota
@@ -170,6 +176,7 @@ def test_queries_do_not_repeat_a_slow_reading_of_the_units_at_once(host):
     assert host.workloads.readings == 2
 
 
+@pytest.mark.long(light=True)
 def test_query_checks_the_victims_units_although_its_own_reading_was_slow(host):
     evict(host)
     host.reclaim._clock = lambda: host.now + 3 * host.workloads.readings

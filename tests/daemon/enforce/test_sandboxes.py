@@ -154,6 +154,7 @@ def node(tmp_path):
         yield KataNode(tmp_path, runtime)
 
 
+@pytest.mark.long(light=True)
 def test_running_sandbox_follows_its_allocation_but_is_never_applied(node):
     (vm,) = node.run_sandbox("db", main="2")
     with node.updating():
@@ -196,6 +197,7 @@ def test_ordinary_container_without_tasks_is_looked_up_once_and_not_updated(node
     assert node.runtime.calls == ["list"]
 
 
+@pytest.mark.long(light=True)
 def test_quota_that_the_kubelet_restores_without_nri_is_removed_again(node):
     main, proxy = node.run_sandbox("db", main="4", proxy="1")
     with node.updating():
@@ -209,6 +211,7 @@ def test_quota_that_the_kubelet_restores_without_nri_is_removed_again(node):
     assert node.runtime.calls.count("update") == 4
 
 
+@pytest.mark.long(light=True)
 def test_quota_of_a_resize_is_removed_only_after_the_status_has_shown_it(node):
     main, proxy = node.run_sandbox("db", main="2", proxy="1")
     old = node.pods["db"]["spec"]["containers"][0]["resources"]
@@ -242,6 +245,7 @@ def test_quota_that_stays_after_an_update_is_reported(node):
         assert node.runtime.spec(vm) == ("1-2", -1)
 
 
+@pytest.mark.long(light=True)
 def test_shared_container_of_a_sandbox_follows_the_shared_pool(node):
     main, log = node.run_sandbox("db", main="2", log="0.5")
     with node.updating():
@@ -260,6 +264,7 @@ def test_sandbox_on_the_exclusive_cpus_of_all_its_containers_is_unknown(node):
         assert node.verdict()[0] == node.verdict(index=1)[0] == "unknown"
 
 
+@pytest.mark.long(light=True)
 def test_failed_update_is_reported_and_retried_and_delays_no_other_sandbox(node):
     (first,), (second,) = node.run_sandbox("a", main="1"), node.run_sandbox("b", main="1")
     node.runtime.failing.add(first)
@@ -272,6 +277,7 @@ def test_failed_update_is_reported_and_retried_and_delays_no_other_sandbox(node)
         wait_until(lambda: not node.status()["problems"])
 
 
+@pytest.mark.long(light=True)
 def test_earlier_settings_are_sent_again_after_an_update_that_failed_halfway(node):
     def fail_after_the_spec_has_changed(uid):
         if node.runtime.spec(vm)[0] == "1-3":

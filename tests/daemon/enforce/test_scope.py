@@ -154,6 +154,7 @@ def test_idle_resync_parses_nothing_even_if_a_workload_forks(node, monkeypatch):
     assert parsed == []
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("change", [{"cpus": "0"}, {"millis": 100}])
 def test_drift_on_an_idle_node_is_reverted_by_one_resync(node, change):
     (group,) = node.run_pod("pinned", app="1")

@@ -295,6 +295,7 @@ def unplaced_pod_names(agent: Agent) -> set[str]:
     return {each["name"] for each in agent.status()["pods"] if each["unplaced"]}
 
 
+@pytest.mark.long(light=True)
 def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
     pods = {
         name: controller_owned_pod(name, kind)

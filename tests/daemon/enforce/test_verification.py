@@ -104,6 +104,7 @@ def test_stopped_container_is_not_verified(node):
         assert node.verdict() == (None, "")
 
 
+@pytest.mark.long(light=True)
 def test_tasks_that_leave_their_cgroup_are_noticed(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent():
@@ -274,6 +275,7 @@ def test_cfs_quota_stays_removed_if_agent_restarts_during_kubelet_outage(node):
 # --- partitions ---
 
 
+@pytest.mark.long(light=True)
 def test_cpuset_partition_in_container_is_not_reported_as_drift(node, caplog):
     main, proxy = node.run_pod("db", main="2", proxy="0.5")
     with node.agent():
@@ -294,7 +296,7 @@ def test_cpuset_partition_in_container_is_not_reported_as_drift(node, caplog):
         assert "drift" not in caplog.text
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("taken", "exclusive"), [("7", "applied"), ("2", "not applied"), ("1-2", "not applied")])
 def test_external_cpuset_partition_fails_verification_only_for_overlapping_container(node, taken, exclusive):
     node.run_pod("db", main="2")
@@ -306,6 +308,7 @@ def test_external_cpuset_partition_fails_verification_only_for_overlapping_conta
         assert ("partition" in node.verdict()[1]) is (exclusive != "applied")
 
 
+@pytest.mark.long(light=True)
 def test_cpuset_partition_that_prevents_resize_is_reported(node):
     (db,), base = node.run_pod("db", main="2"), rules().managers
     gates = {"InPlacePodVerticalScalingExclusiveCPUs": True}

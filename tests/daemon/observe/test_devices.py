@@ -112,6 +112,7 @@ def test_pod_is_unplaced_when_device_numa_node_is_full(tmp_path: Path) -> None:
         assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[where]
 
 
+@pytest.mark.long(light=True)
 def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, wait=0.0) as node:
         node.pods["a"] = pod_with_device("a")
@@ -221,6 +222,7 @@ def test_only_pods_that_may_have_devices_cause_a_request_to_the_kubelet(tmp_path
     assert requested == [1, 0, 1, 0, 1, 1, 0, 1]
 
 
+@pytest.mark.long(light=True)
 def test_the_example_with_eight_gpus_prints_what_the_guide_shows(tmp_path: Path) -> None:
     (manifest,), (shown,) = (
         sections(guide_path("devices.md"), kind)["Pods with several GPUs"] for kind in ("yaml", "text")

@@ -34,6 +34,7 @@ def test_hugepage_shortage_only_warns_by_default(tmp_path: Path) -> None:
         agent.until_logged("hugepages-2Mi: requested=67108864, actually free=16777216 on NUMA nodes 0, 1")
 
 
+@pytest.mark.long(light=True)
 def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Path) -> None:
     root = machine(tmp_path / "root", 4)
     with running(tmp_path, node={"root": root, "freeHugepages": "refuse"}) as agent:

@@ -204,6 +204,7 @@ def test_pod_level_allocation_is_measured_per_pod_and_per_container(tmp_path):
         assert interference_metrics(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
 
 
+@pytest.mark.long(light=True)
 def test_status_page_highlights_cpus_with_interference(node):
     live = StatusPage(node.views, "n1", lambda: read_topology(TWO_SOCKETS), node.daemon.interference).routes()["/live"]
 
@@ -222,6 +223,7 @@ def test_status_page_highlights_cpus_with_interference(node):
     assert "container main on CPUs 1-2: disturbed in the last 30 s: lost 25%, others 25%, steal 0%" in disturbed
 
 
+@pytest.mark.long(light=True)
 def test_interference_is_unknown_when_enforcement_backend_is_none(tmp_path):
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))

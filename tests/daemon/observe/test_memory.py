@@ -80,6 +80,7 @@ def test_oom_kill_below_the_limit_names_the_numa_node(node, container):
         wait_for_problem(node, "below its limit, so NUMA node 0 probably ran out of memory")
 
 
+@pytest.mark.long(light=True)
 def test_widened_container_is_confined_again_only_when_its_memory_fits(node, container):
     with node.agent(managers=STATIC):
         set_size(node, "memory", "10Gi")
@@ -94,6 +95,7 @@ def test_widened_container_is_confined_again_only_when_its_memory_fits(node, con
         assert (node.verdict(), node.kernel.read(container / "cpuset.mems")) == (("applied", ""), "0")
 
 
+@pytest.mark.long(light=True)
 def test_status_of_one_pod_shows_only_its_own_memory_problems(node, container):
     node.pods["web"] = servers.pod("web", cpu="")
     socket = node.folder / "control.sock"

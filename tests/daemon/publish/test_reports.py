@@ -59,6 +59,7 @@ class Reader:
             time.sleep(0.02)
 
 
+@pytest.mark.long(light=True)
 def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
     with running(tmp_path, **spool_config(tmp_path), resize={"exclusive": True}) as agent:
         reader = Reader(tmp_path / "spool")
@@ -79,6 +80,7 @@ def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
         assert reader.newest.allocatable["cpu"].value() == 31
 
 
+@pytest.mark.long(light=True)
 def test_full_spool_drops_oldest_reports(tmp_path: Path) -> None:
     with running(tmp_path, **spool_config(tmp_path, keep=3)) as agent:
         for number in range(4):

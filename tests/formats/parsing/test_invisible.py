@@ -118,6 +118,7 @@ def test_unrelated_syntax_error_is_not_attributed_to_invisible_character() -> No
     assert "invalid YAML" in str(found.problems[0])
 
 
+@pytest.mark.long(light=True)
 def test_detects_every_unicode_space() -> None:
     spaces = [each for each in map(chr, range(128, sys.maxunicode)) if unicodedata.category(each) == "Zs"]
     assert [find_invisible_character(each) for each in spaces] == spaces

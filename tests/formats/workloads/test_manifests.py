@@ -161,6 +161,7 @@ def test_binary_file_is_reported_as_invalid(data: bytes, expected: str) -> None:
     assert problems(manifests)[0].startswith(expected)
 
 
+@pytest.mark.long(light=True)
 def test_number_of_pods_per_file_is_limited() -> None:
     items = [{"metadata": {"name": f"p{index}"}} for index in range(MAX_PODS + 2)]
     manifests = decode(json.dumps({"apiVersion": "v1", "kind": "PodList", "items": items}))

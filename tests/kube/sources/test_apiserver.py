@@ -307,6 +307,7 @@ def test_containers_of_listed_and_added_pods_count_toward_the_limit(
     assert [each.pod.name for each in cache.build_source_view(0).wanted] == ["a", "done", "b"]
 
 
+@pytest.mark.long(light=True)
 def test_aborts_oversized_event() -> None:
     def endless(to: Answer, version: str) -> None:
         to.open()

@@ -169,6 +169,7 @@ def test_process_that_has_exited_or_belongs_to_another_user_does_not_keep_sigter
     assert signals([foreign, own]) == [NOTHING, TERM]
 
 
+@pytest.mark.long(light=True)
 def test_every_process_of_the_pod_is_killed(host):
     pids = [*host.run(JOB, "main", generations=2), *host.run(JOB, "sidecar")]
     neighbor = host.run(NEIGHBOR)

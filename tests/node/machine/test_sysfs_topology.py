@@ -49,6 +49,7 @@ def test_generated_fixtures_are_up_to_date(name: str, tmp_path: Path) -> None:
     assert tree_files(write_tree(tmp_path, machine, style)) == tree_files(FIXTURES / name)
 
 
+@pytest.mark.long(light=True)
 def test_example_archive_matches_two_socket_fixture() -> None:
     with open_sysroot(EXAMPLE_ARCHIVE) as root:
         assert read_topology(root) == read_topology(FIXTURES / "two-socket-smt")
@@ -110,7 +111,7 @@ REMOVALS: dict[str, Callable[[str], bool]] = {
 }
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("removal", REMOVALS)
 def test_cpu_topology_is_unchanged_if_one_sysfs_file_is_missing(tmp_path: Path, removal: str) -> None:
     machine = regular(packages=2, nodes=2, caches=2, cores=2, threads=2, near_siblings=False)

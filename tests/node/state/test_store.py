@@ -330,6 +330,7 @@ def test_store_waits_for_a_process_that_only_checks_the_lock(tmp_path: Path, mon
             StateStore(tmp_path)
 
 
+@pytest.mark.long(light=True)
 def test_lock_error_includes_pid_of_running_agent(tmp_path: Path) -> None:
     script = (
         "import sys, pathlib; from agent.node.state.store import StateStore\n"

@@ -218,6 +218,7 @@ GPUS = {"example.com/gpu": (0b01, 0b10)}
 ON_BOTH_NODES = PodDevices({"app": GPUS}, GPUS)
 
 
+@pytest.mark.long(light=True)
 def test_pod_with_devices_on_two_numa_nodes_is_advised_to_grow():
     host = Host(topology_policy="restricted")
     hint = host.admit(shaped("container", 4), ON_BOTH_NODES).hint
@@ -238,6 +239,7 @@ def test_hint_names_the_small_pod_that_keeps_memory_from_spanning_numa_nodes(pol
         assert host.admit(named("server", guaranteed("20", memory)), ON_BOTH_NODES).admitted
 
 
+@pytest.mark.long(light=True)
 def test_search_for_a_size_is_bounded():
     host, trials = Host(), []
     pod = named("wide", *(guaranteed("40", name=f"c{number}") for number in range(70)))

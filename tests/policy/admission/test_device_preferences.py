@@ -78,6 +78,7 @@ def ask_everyone(cluster, preferences, cpus=2):
     return answers | {"status": mark.message if mark else ""}
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("policy", ["single-numa-node", "restricted"])
 @pytest.mark.parametrize(("preferences", "free", "remedy"), CASES)
 def test_pod_that_waits_beside_an_empty_numa_node_gets_the_remedy(policy, preferences, free, remedy):

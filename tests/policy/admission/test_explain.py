@@ -147,6 +147,7 @@ def test_pod_without_exclusive_cpus_is_reported_as_admitted() -> None:
     assert [report.asked for report in found.resources] == [0]
 
 
+@pytest.mark.long(light=True)
 def test_number_of_trial_admissions_is_bounded() -> None:
     managers = node(regular(512))
     running = small_pods(MAX_CANDIDATES + 50, "2")

@@ -130,7 +130,7 @@ def test_container_gets_the_kubelets_cpu_time_and_memory_or_a_documented_share(c
     assert min(reduced[True], reduced[False]) >= 10
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("options", [KUBELET_POD, MANIFEST_POD], ids=["kubelet", "manifest"])
 def test_strict_pod_quota_and_release_leave_exactly_the_kubelets_limits(cases, options):
     for case in cases:
@@ -142,6 +142,7 @@ def test_strict_pod_quota_and_release_leave_exactly_the_kubelets_limits(cases, o
                 assert None not in [intents.of(key).settings.quota_us for key in keys], case.shape
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("options", [KUBELET_POD, MANIFEST_POD], ids=["kubelet", "manifest"])
 def test_no_quota_is_written_that_cgroup_v1_rejects_for_exceeding_the_pods(cases, options):
     for case in cases:
@@ -152,6 +153,7 @@ def test_no_quota_is_written_that_cgroup_v1_rejects_for_exceeding_the_pods(cases
             assert written in (None, NO_LIMIT) or written // 100 <= pod_quota, case.shape
 
 
+@pytest.mark.long(light=True)
 def test_exclusive_container_is_neither_throttled_nor_joined_by_its_neighbors(cases):
     for case in cases:
         intents = case.intents()

@@ -147,6 +147,7 @@ def test_distribution_over_many_numa_nodes_matches_exhaustive_search(case: tuple
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("nodes", [12, 16])
 def test_distribution_is_optimal_for_more_than_eight_numa_nodes(nodes: int) -> None:
     counts = [4 + node % 5 for node in range(nodes)]

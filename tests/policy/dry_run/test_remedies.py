@@ -40,7 +40,7 @@ def test_status_and_explain_name_the_remedies_and_the_event_refers_to_them(tmp_p
     assert "pod-web" not in str(Redaction(b"key").status(status))
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("waiting", "neighbors"), [(1, 12), (8, 6)])
 def test_fewer_neighbors_are_tried_when_many_resizes_wait(tmp_path, waiting, neighbors):
     under = rules(managers(machine({0: "0-15", 1: "16-31"}), topology_policy="single-numa-node"))
@@ -53,7 +53,7 @@ def test_fewer_neighbors_are_tried_when_many_resizes_wait(tmp_path, waiting, nei
     assert len(explained["json"]["podsInTheWay"]) == neighbors
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("batch", "is_advised"), [("10", False), ("17", True)])
 def test_recreating_is_not_advised_if_a_rejected_pod_would_take_the_room(tmp_path, capsys, batch, is_advised):
     config = {"topologyManagerPolicy": "single-numa-node", "reservedSystemCPUs": "0,16", "resize": {"exclusive": True}}

@@ -99,7 +99,7 @@ def test_only_a_reader_searches_and_only_once_for_a_few_pods(agent, monkeypatch)
         assert "pinfold explain" not in text
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("owner", "method"), [(AdmissionTrials, "admit"), (RemedyFinder, "_retry")])
 def test_error_in_a_search_costs_only_its_hint(agent, monkeypatch, owner, method):
     with monkeypatch.context() as patch:

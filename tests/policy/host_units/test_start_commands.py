@@ -99,7 +99,7 @@ CALLS = (
 PATHS = ("/opt/inner", "./inner", '"$(dirname "$0")/inner"', "${0%/*}/inner", "$DIRECTORY/inner")
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("last", "expected"), [("exec taskset 0x20 db", ["taskset 0x20"]), ("taskset -p $$", [])])
 def test_scripts_are_followed_through_every_way_to_call_them(last, expected):
     for first, second, path in itertools.product(CALLS, (*CALLS, ". {}", "exec {}"), PATHS):
@@ -120,6 +120,7 @@ def test_the_variables_of_a_unit_are_expanded_as_systemd_does():
     assert find("/bin/sh -c 'N=4; taskset -pc $$N $MAINPID'") == ["taskset -pc 4"]
 
 
+@pytest.mark.long(light=True)
 def test_the_search_ends_for_scripts_that_call_themselves_and_for_broken_ones():
     assert set(find_in_script("/opt/run; /opt/run; taskset -c 2 db")) == {"taskset -c 2"}
     pieces = shlex.split("""if then fi case in esac ';;' '(' ')' '{' '}' '"' "'" '$(' '${' '`' '<<' '\n' && . sh -c""")

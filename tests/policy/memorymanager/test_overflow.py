@@ -133,6 +133,7 @@ def test_pod_that_is_allocated_on_all_numa_nodes_is_not_marked() -> None:
     assert not target_of(wide, holder("new", guaranteed("1", "5Gi"))).overflows
 
 
+@pytest.mark.long(light=True)
 def test_generated_pods_are_confined_exactly_if_the_worst_placement_leaves_them_room() -> None:
     for seed in range(200):
         random = Random(seed)

@@ -74,6 +74,7 @@ def test_containers_that_take_turns_within_the_limit_are_never_throttled(seeds):
             assert pod.run(turns) == sum(use(turns, pod.most).values()), seed
 
 
+@pytest.mark.long(light=True)
 @SEEDS
 def test_busy_containers_are_held_to_the_limit_after_one_sample_and_restored_when_idle(seeds):
     for seed in seeds:
@@ -89,6 +90,7 @@ def test_busy_containers_are_held_to_the_limit_after_one_sample_and_restored_whe
         assert pod.quotas() == full, seed
 
 
+@pytest.mark.long(light=True)
 @SEEDS
 def test_any_steady_load_gets_what_the_limit_allows_without_oscillating(seeds):
     for seed in seeds:

@@ -286,7 +286,7 @@ def test_rejection_hint_names_terminating_pod_that_will_free_resources() -> None
     )
 
 
-@pytest.mark.sampled(every=2, first=1)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("source", ["manifests", "apiserver"])
 def test_work_of_admitting_a_list_is_proportional_to_its_length(source: str) -> None:
     def count_calls(size: int) -> int:

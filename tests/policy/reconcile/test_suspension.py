@@ -178,6 +178,7 @@ def test_a_pod_in_no_queue_is_explained_while_the_queues_fail(host, monkeypatch)
     assert host.views.read()[1].explain(pod).verdict.reason == host.reasons()["plain"]
 
 
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("owner", "name"), [(AccountantService, "host_queues"), (HostQueues, "check")])
 def test_explain_predicts_the_decisions_while_the_queues_fail(host, monkeypatch, owner, name):
     def explain(pod, in_queue, cpu):

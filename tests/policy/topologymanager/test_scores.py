@@ -60,7 +60,7 @@ def test_less_than_two_percent_count_as_empty():
     assert place(node, *(pod(name, cpu="1") for name in "abcd")) == "0 0 0 1"
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("closest", [False, True])
 @pytest.mark.parametrize(("strategy", "sign"), [("least-allocated", 1), ("most-allocated", -1)])
 def test_choice_is_the_best_of_all_preferred_sets(strategy, sign, closest):

@@ -54,7 +54,7 @@ def test_every_numa_node_has_as_many_labels_as_cpus_and_only_the_free_ones_are_h
     assert available(here, EMPTY) == {0: 7, 1: 5}
 
 
-@pytest.mark.sampled(every=5)
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("seed", range(5))
 def test_ids_and_their_health_never_change(seed):
     """The kubelet crashes if an ID disappears, and a scheduler cannot preempt if the number of healthy IDs changes."""

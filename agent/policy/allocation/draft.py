@@ -136,7 +136,7 @@ class AdmissionDraft:
             CoreRequest(
                 counts[each.name], self.filter_by_cpu_kind(online, each.name), each.kind is not ContainerKind.INIT
             )
-            for each in self.pod.containers
+            for each in self.aligned_containers
             if counts.get(each.name) and each.name not in self.cpus
         ]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -11,7 +12,7 @@ from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.model.state import nodes_of
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.managers import start
-from tests.policy.cpu_machines import regular
+from tests.policy.cpu_machines import drawn, regular
 from tests.policy.reconcile.gpu_server import EIGHT_NODES, SMALL, TWO_NODES, Server
 from tests.policy.reconcile.kubelet_node import Node
 from tests.support.claims import DRIVER
@@ -211,3 +212,14 @@ def test_a_strict_policy_gives_a_container_its_first_cpus_near_its_claimed_devic
 def test_the_odd_cpu_of_an_even_distribution_is_beside_the_gpu():
     server = Server(TWO_SMALL_NODES, cpu_options=DISTRIBUTE)
     assert server.put("a", 41, gpus=[1], nics=[0]) == {0: 20, 1: 21}
+
+
+@pytest.mark.parametrize("scope", ["container", "pod"])
+def test_every_container_gets_its_size_from_cores_of_different_sizes(scope):
+    topology = drawn("0 1 2 |; 3 4+5 6+7 8+9 10+11")
+    for init_cpus, side, cpus in product((1, 2, 3), (2, 4), (2, 3, 4)):
+        server = Server(topology, "restricted", topology_scope=scope, cpu_options={"full-pcpus-only": "true"})
+        first, second = (2 * [f"cpu={count} memory=1Gi"] for count in (side, init_cpus))
+        server.put("a", cpus, [1], others=[sidecar(*first), init(*second)])
+        sizes = [len(own) for own in server.state.grants.cpu.entries.get("a", {}).values()]
+        assert sizes in ([], [side, init_cpus, cpus])

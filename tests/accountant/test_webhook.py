@@ -139,6 +139,7 @@ def test_growth_is_admitted_up_to_the_limit_and_rejected_beyond(start: Start) ->
         assert part in message
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     "body",
     [

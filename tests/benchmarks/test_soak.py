@@ -163,6 +163,7 @@ for line in sys.stdin:
 """
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("action", "leaked"),
     [

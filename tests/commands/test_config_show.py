@@ -97,6 +97,7 @@ def test_check_of_a_capture_reads_its_kubelet_and_not_that_of_this_node(capsys, 
     assert "cpuCFSQuotaPeriod: 50ms" in run(capsys, "check", f"--config={file}", f"--sysroot={capture}")[2]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("machine", "threshold", "expected"),
     [

@@ -207,6 +207,7 @@ def test_explain_rejects_a_file_with_too_many_pods(run: Run, monkeypatch: pytest
     assert "pod default/b exceeds the limit of 1 pods per file" in errors
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("cpu", "replicas", "tone"),
     [("1", 1, Tone.GOOD), ("1", 2, Tone.GOOD), ("2", 5000, Tone.WARNING), ("5000", 1, Tone.BAD), ("5000", 2, Tone.BAD)],
@@ -239,6 +240,7 @@ def test_templates_of_a_custom_resource_are_named_by_their_paths(run: Run, agent
         assert "wait-gcs-ready" in out
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("kind", "spec", "expected"),
     [

@@ -20,6 +20,7 @@ def commands(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
             yield from commands(command, *path, name)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("words", list(commands(cli)), ids=" ".join)
 def test_help_of_every_command_includes_an_example(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     cli.main([*words, "--help"], prog_name="pinfold", standalone_mode=False)

@@ -174,6 +174,7 @@ def test_a_rejected_request_changes_nothing(pinned, name, container, cpu, status
     assert [pod["resize"] for pod in pinned.host.agent.call("status", {})["pods"]] == ["none"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

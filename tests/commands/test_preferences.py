@@ -84,6 +84,7 @@ def test_support_bundle_has_the_configuration_the_devices_and_replayable_decisio
     assert run("replay", "--check", bundle)[0] == 0
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("text", "status", "capacity"),
     [

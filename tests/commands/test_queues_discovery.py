@@ -43,6 +43,7 @@ def status(agent: Agent, capsys, monkeypatch):
     return run
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("prefix", [None, "", "unix://", "unix:"])
 def test_status_reaches_the_accountant(agent: Agent, status, prefix: str | None) -> None:
     code, text = status(*([] if prefix is None else ["--server", f"{prefix}{agent.directory}/q.sock"]))

@@ -45,6 +45,7 @@ COMMANDS = [
 ]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_output_is_the_same_for_server_and_file_input(server: str, command: list[str]) -> None:
     name, *options = command

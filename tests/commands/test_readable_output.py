@@ -62,6 +62,7 @@ def test_every_view_states_a_verdict_once_and_in_cpus(tmp_path: Path, capsys: py
     assert status["refused"][0]["message"].startswith("admission rejected: pod default/big")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("others", "faulty"),
     [

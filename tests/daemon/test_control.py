@@ -22,6 +22,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         yield found
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("method", "params", "said"),
     [

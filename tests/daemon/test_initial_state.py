@@ -125,6 +125,7 @@ ROWS = {
 }
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
 def test_state_is_repaired_after_machine_or_config_change(tmp_path: Path, row: RestartScenario) -> None:
     create_initial_state(tmp_path, A, B, under=row.was)

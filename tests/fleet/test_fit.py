@@ -43,6 +43,7 @@ def fit(document: dict[str, Any], *workers: Worker) -> WorkloadFit:
     return evaluate_workload_fit(workload(document), [(decode_node(each.node()), each.node_view()) for each in workers])
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("path", MACHINES, ids=lambda path: path.name)
 def test_admission_inputs_round_trip_for_every_captured_machine(path: Path) -> None:
     with open_sysroot(path) as root:

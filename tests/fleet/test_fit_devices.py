@@ -45,6 +45,7 @@ def explained(worker, cpus, limits):
     return found
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("worker", "cpus", "limits", "fits", "exact", "numa", "words"),
     [

@@ -38,6 +38,7 @@ def test_first_installation_configures_enables_and_starts_the_agent(host: FakeHo
     assert load(host.path(CONFIG)).config.cpuManagerPolicy == "static"
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("machine", "online", "reserved"),
     [

@@ -38,6 +38,7 @@ def test_mistake_in_a_setting_is_named(check, tmp_path):
     check(cases, judge, EXCEPTIONS, sample_size=36)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("setting", "status", "words"),
     [

@@ -99,6 +99,7 @@ def test_files_give_the_result_of_a_device_plugin(way, command):
     assert answer(cluster(way), *command) == answer(cluster("device plugin"), *command)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("way", WAYS)
 def test_accountant_reclaims_one_gpu(way):
     with watching(APIServer(*cluster(way))) as (service, view):

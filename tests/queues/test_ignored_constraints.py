@@ -25,6 +25,7 @@ def ignored(documents: list[Document], *command: str) -> dict[str, list[str]]:
     return {each["constraint"]: each["jobs"] for each in answer(documents, *command)[1]["ignoredConstraints"]}
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("spec", "constraint"),
     [

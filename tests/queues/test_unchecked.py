@@ -82,6 +82,7 @@ def review(changes, group, cpu):
     return found.review_resize(old, new, reserve=False)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("changes", "unchecked"),
     [

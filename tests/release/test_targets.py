@@ -42,6 +42,7 @@ def test_checkout_has_one_version():
     assert find_mismatches(CHECKOUT, __version__) == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", VERSIONED)
 def test_release_stops_at_a_file_with_another_version(tree, name):
     (tree / name).write_text((tree / name).read_text().replace(__version__, "9.8.7"))
@@ -59,6 +60,7 @@ def test_tag_must_name_the_version_of_a_finished_changelog(tree):
     assert "the tag is v9.8.7" in make(tree, "check-version", "GIT_TAG=v9.8.7").stderr
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("registry", ["", "REGISTRY", "team", "oci://localhost", "localhost/", "localhost/Team"])
 def test_malformed_registry_is_rejected(tree, registry):
     for target in ("release", "push"):

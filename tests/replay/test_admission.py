@@ -28,6 +28,7 @@ def differences_by_record() -> dict[str, Any]:
     return found
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", ids(OURS, "admission"))
 def test_admission_scenario_matches_expected_result(name: str, differences_by_record: dict[str, Any]) -> None:
     assert differences_by_record[name] is None

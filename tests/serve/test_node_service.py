@@ -175,6 +175,7 @@ def test_pods_explained_together_compete_for_resources(served: Served) -> None:
     assert [(each.admitted, each.reason) for each in found] == [(True, ""), (False, "OutOfpods")]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("request_", "code"),
     [

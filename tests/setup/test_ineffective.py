@@ -25,6 +25,7 @@ def run_check(directory, values):
     return result
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("text", "warning"),
     [

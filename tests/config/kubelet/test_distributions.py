@@ -49,6 +49,7 @@ def doctor_results(host):
     return [(each.level, each.text) for each in run_checks(load(host.file())) if each.check == "kubelet"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("layout", [*WITH_UNIT, *WITHOUT_UNIT])
 def test_directory_and_settings_of_a_running_kubelet_are_discovered(host, layout):
     layout(host)

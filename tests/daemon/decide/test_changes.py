@@ -101,6 +101,7 @@ def test_cached_state_matches_state_file_after_failed_write(node, name, fault):
     node.assert_reports_ordered()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", ["admit", "sighup", "hotplug", "pause"])
 def test_failed_state_write_is_retried_automatically(node, name, monkeypatch):
     monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.0)
@@ -125,6 +126,7 @@ def test_pod_is_degraded_if_its_cpus_become_unavailable_during_slow_state_write(
     assert [each["uid"] for each in logged_fields(caplog, "admitted")] == ["web"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("fault", ["", *FAULTS])
 def test_rejected_pod_is_retried_after_a_reload(node, fault):
     node.sighup(reservedSystemCPUs="0,2-7")

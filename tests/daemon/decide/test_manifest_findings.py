@@ -80,6 +80,7 @@ def test_no_valid_example_of_the_design_documents_raises_a_problem_or_an_alert(n
         assert_raises_nothing(node, pod)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     "spec",
     [

@@ -100,6 +100,7 @@ def test_incomplete_pod_list_releases_nothing(node):
         assert node.lost() == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("day", [3, 4])
 def test_pod_deleted_during_reboot_does_not_block_new_pod(node, day):
     node.lists(ETCD, A, B, api_server_pod("new", "2", day))

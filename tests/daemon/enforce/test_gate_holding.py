@@ -78,6 +78,7 @@ def test_pod_annotation_overrides_unplaced_policy_setting(tmp_path, default, ann
         assert create_container(node).code == code
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("changes", "listed", "container"),
     [

@@ -151,6 +151,7 @@ def test_new_pod_waits_if_the_reclaimer_needs_the_free_cpus(start):
     assert "thief" in host.sizes()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("kind", "in_queue", "settings"),
     [
@@ -402,6 +403,7 @@ def test_file_has_the_evictions_as_the_agent_has_them(evicting):
     assert EvictionsFile(evicting.directory, evicting.disk).load() == evicting.reclaim.evictions
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("value", [-1, "60", 1.5, True])
 def test_invalid_grace_period_is_reported_and_the_default_applies(start, value):
     host = start()

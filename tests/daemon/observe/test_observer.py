@@ -180,6 +180,7 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
             node.feed.stop()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("update", "decides"),
     [

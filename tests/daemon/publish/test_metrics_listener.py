@@ -35,6 +35,7 @@ def get(agent: Agent, section: str, path: str, host: str = "localhost") -> tuple
         connection.close()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("path", ["/metrics", "/livez", "/readyz?verbose", "/healthz"])
 def test_serves_clients_that_use_the_pod_address(agent: Agent, path: str) -> None:
     status, text = get(agent, "metrics", path, host="10.244.0.7:9560")

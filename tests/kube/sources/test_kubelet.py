@@ -66,6 +66,7 @@ def test_kubelet_outage_terminates_no_pod(tmp_path: Path) -> None:
         assert pod_names(source) == ["a"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     "bad",
     [

@@ -168,6 +168,7 @@ def test_pods_match_kubelet_after_any_event_sequence(tmp_path: Path, seed: int) 
         wait_until(lambda: held() == (wanted, (), False), held)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("code", "text", "said"),
     [

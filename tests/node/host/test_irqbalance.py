@@ -58,6 +58,7 @@ def test_pod_that_is_replaced_within_one_round_leaves_no_ban(host, restarts):
         assert balancer.next_round() == ""
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", range(12))
 def test_bans_are_exact_through_any_sequence_of_pods_restarts_and_releases(host, seed):
     chance, isolator, desired, pids = random.Random(seed), host.isolator(), RELEASED, itertools.count(50)

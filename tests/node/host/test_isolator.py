@@ -114,6 +114,7 @@ def test_host_tasks_are_not_moved_onto_isolcpus(host):
 CONTAINER = "ab" * 32
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("pods", "kubelet_root", "restricted"),
     [

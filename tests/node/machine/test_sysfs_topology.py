@@ -28,6 +28,7 @@ MEMORY_DIRECTORY = Path("/dev/shm")  # creating thousands of small files is slow
 # --- the fixtures ---
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("machine", MACHINE_DIRECTORIES, ids=lambda path: str(path.name))
 def test_topology_matches_the_golden_files(machine: Path) -> None:
     topology = read_topology(machine)

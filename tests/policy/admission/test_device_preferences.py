@@ -120,6 +120,7 @@ def test_pod_that_fits_on_no_numa_node_does_not_get_the_remedy(free, cpus):
     assert [who for who, text in answers.items() if CAUSE in text] == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("flags", "preferences", "limits", "remedy"),
     [

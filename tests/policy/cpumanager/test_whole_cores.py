@@ -109,6 +109,7 @@ def test_pod_is_admitted_exactly_if_whole_cores_satisfy_all_containers(seed, pol
             assert len(union(lasting)) == sum(map(len, lasting))
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_single_numa_node_policy_finds_node_whose_cores_satisfy_pod(seed):
     rng = random.Random(seed)

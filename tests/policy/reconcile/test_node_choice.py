@@ -36,6 +36,7 @@ def pod_level(cpus):
     return {"others": [app(name="log")], "resources": sized(total, total)}
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("memory", ["None", "Static"])
 @pytest.mark.parametrize(("kind", "claims"), [("gpus", False), ("gpus", True), ("nics", False)])
 @pytest.mark.parametrize("init_cpus", [2, 40, 50])

@@ -140,13 +140,20 @@ def check_status(worker: Worker) -> None:
 def check_claims(worker: Worker, claimed: Mapping[str, Sequence[int]]) -> None:
     """The status shows each pod's claimed devices, and calls it misaligned exactly if it is allocated elsewhere.
 
+    An unpinned pod is also misaligned if pinned pods have every CPU beside one of its GPUs.
+
     claimed: the NUMA nodes of the claimed devices, by pod.
     """
+    exclusive = CPUSet.of(cpu for name in worker.entries for cpu in worker.cpus(name))
     for name, entry in worker.entries.items():
         assert [device["numa"] for device in entry.get("claimedDevices", ())] == claimed.get(name, []), entry
         nodes = {node for node, own in enumerate(NUMA_CPUS) if worker.cpus(name) & own}
         nodes.update(node for block in entry["containers"][0]["memory"] for node in block["numa"])
-        assert bool(entry["misaligned"]) == (name in claimed and not nodes <= set(claimed[name])), entry
+        is_elsewhere = name in claimed and not nodes <= set(claimed[name])
+        is_unpinned = not worker.cpus(name) and not entry["unplaced"]
+        gpus = {*claimed.get(name, ()), *worker.gpu_nodes(name)}
+        is_stranded = is_unpinned and any(NUMA_CPUS[node] <= exclusive for node in gpus)
+        assert bool(entry["misaligned"]) == (is_elsewhere or is_stranded), entry
 
 
 def check_podresources_and_annotations(worker: Worker) -> None:

@@ -4,6 +4,7 @@ import html
 import json
 import re
 import shutil
+from importlib.resources import files
 from pathlib import Path, PurePosixPath
 from urllib.request import ProxyHandler, build_opener
 
@@ -20,7 +21,7 @@ from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 
-QUEUES = Path(__file__).parents[2] / "agent/examples/queues.yaml"
+QUEUES = Path(str(files("agent") / "examples/queues.yaml"))
 MONITORING = Path(__file__).parents[2] / "docs/monitoring"
 
 

@@ -3,10 +3,12 @@
 import json
 import re
 import textwrap
+from pathlib import Path
 
 import pytest
 import yaml
 
+import agent
 from agent.kube.sources import manifests
 from tests.daemon.simulation import Simulation
 from tests.docs.pages import PAGES, ROOT
@@ -60,8 +62,10 @@ def assert_raises_nothing(node, pod):
 
 @pytest.mark.sampled(every=2)
 def test_no_example_of_the_manual_raises_a_problem_or_an_alert(node):
-    files = ("examples/pod-level/pods.yaml", "examples/kubernetes/pinned-pod.yaml", "agent/examples/pods.yaml")
-    pods = list(find_pods([*PAGES, *(ROOT / name for name in files)]))
+    files = ("examples/pod-level/pods.yaml", "examples/kubernetes/pinned-pod.yaml")
+    pods = list(
+        find_pods([*PAGES, *(ROOT / name for name in files), Path(agent.__file__).parent / "examples/pods.yaml"])
+    )
     assert len(pods) >= 10
     for pod in pods:
         status = status_with(node, pod)

@@ -29,7 +29,7 @@ GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
 LIMIT_MINUTES = 55  # for a full run on two cores of a 2 GHz Xeon without KVM
 
-# The minutes of a run without checks, on that machine. They are fitted so that no measured run exceeds its estimate.
+# The minutes of a run without checks, on that machine. They are fitted to the totals of runs, and a run can exceed them.
 CLUSTER_MINUTES = 22  # until the stage `cluster` ends, which follows `root`
 VM_MINUTES = 15  # until the stage `vm:kubelet` ends, which follows `lint`
 TEST_MINUTES = 32  # the stages `test`, `wheel`, `slow` and `tools`, one after another
@@ -79,7 +79,7 @@ def is_selected(config: pytest.Config, name: str) -> bool:
 
 
 def estimate_minutes(names: Collection[str]) -> int:
-    """Return an upper estimate of a full run with these checks.
+    """Return an estimate of a full run with these checks.
 
     `.ci/run` gives one core to the cluster, and the other to the virtual machines. The other tests get the first core that
     becomes free. So a check is free if it lengthens a sequence of stages that ends early enough.

@@ -80,7 +80,7 @@ LAYERS = {
         "host_isolation podresources reconcile runtime_status",
         "dry_run interference_causes occupancy",
     ],
-    "formats": ["parsing", "served workloads", "queues results", "protocols stored"],
+    "formats": ["parsing status_types", "served workloads", "queues results", "protocols stored"],
     "daemon": [
         "exit_reason problems",
         "decide",

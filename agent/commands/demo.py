@@ -29,6 +29,7 @@ from agent.display.occupancy_text import format_pod_sizes
 from agent.display.table import WIDE_NOTE
 from agent.display.terminal_text import labelled, wrap_line
 from agent.errors import AgentError
+from agent.formats.status_types import PodEntry, Status
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
 from agent.node.machine.topology import read_topology
@@ -183,7 +184,7 @@ def _demonstrate_exclusive_cpus(agent: DemoAgent, pids: Sequence[int], *, has_sp
 def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int]) -> str:
     """Return one line that shows the shared pool's CPUs and the actual CPU affinity of the given processes."""
     client.call("look", {})  # returns once the cpusets are applied
-    pool = CPUSet.parse(client.call("status", {})["cpus"]["shared"])
+    pool = CPUSet.parse(client.fetch_status()["cpus"]["shared"])
     text = f"the shared pool {verb} {format_cpus(pool)}"
     affinity = CPUSet.of(cpu for pid in pids for cpu in os.sched_getaffinity(pid))
     return f"{text}; its {len(pids)} processes run on {format_cpus(affinity)}" if pids else text
@@ -291,7 +292,7 @@ def _demonstrate_reclaim(agent: DemoAgent) -> None:
     _print_result([f"`urgent` is deleted, and default/batch returns to {_list_exclusive_cpus(status)['batch']}"])
 
 
-def _list_exclusive_cpus(status: Mapping[str, Any]) -> dict[str, str]:
+def _list_exclusive_cpus(status: Status) -> dict[str, str]:
     return {pod["name"]: format_cpus(CPUSet.parse(pod["containers"][0]["cpus"])) for pod in status["pods"]}
 
 
@@ -299,16 +300,16 @@ def _read_example(name: str) -> str:
     return (files("agent.examples") / name).read_text(encoding="utf-8")
 
 
-def _format_allocations(status: Mapping[str, Any]) -> Iterator[str]:
+def _format_allocations(status: Status) -> Iterator[str]:
     """Yield the pod table of `pinfold status` without enforcement and interference, which need a real machine."""
-    pods = [
+    pods: list[PodEntry] = [
         {**pod, "unverified": "", "containers": [{**each, "enforcement": ""} for each in pod["containers"]]}
         for pod in status["pods"]
     ]
     return format_pod_table({**status, "pods": pods, "interference": []}, width=_find_width() - len(_INDENT))
 
 
-def _list_placements(status: Mapping[str, Any]) -> dict[tuple[str, str], object]:
+def _list_placements(status: Status) -> dict[tuple[str, str], object]:
     return {
         (pod["name"], each["name"]): (each["cpus"], each["memory"])
         for pod in status["pods"]

@@ -16,6 +16,7 @@ import yaml
 from agent.commands.agent_discovery import CONTROL_NAME
 from agent.commands.output import print_line
 from agent.errors import AgentError
+from agent.formats.status_types import Status
 from agent.serve.control_client import ControlClient
 
 WAIT_SECONDS = 120.0  # timeout of one step; on an idle machine the whole demo takes a few seconds
@@ -53,9 +54,9 @@ class DemoAgent:
         (self.directory / name).write_text(text, encoding="utf-8")
         return (self.directory / name).rename(self.directory / "manifests" / name)
 
-    def wait_for_status(self, condition: Callable[[Mapping[str, Any]], bool]) -> Mapping[str, Any]:
+    def wait_for_status(self, condition: Callable[[Status], bool]) -> Status:
         """Return the agent's status once it meets the condition. Raises DemoError."""
-        return self.wait_for(lambda: self.control.call("status", {}), condition)
+        return self.wait_for(self.control.fetch_status, condition)
 
     def wait_for(self, read: Callable[[], _T], condition: Callable[[_T], bool]) -> _T:
         """Call `read` until its result meets the condition, and return that result.

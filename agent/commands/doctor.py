@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -37,6 +36,7 @@ from agent.display.table import Tone, toned
 from agent.display.terminal_text import labelled
 from agent.errors import AgentError
 from agent.formats.served.node_resource_topology import SparseNUMAIdsError, check_numa_layout
+from agent.formats.status_types import NRIEntry, Status
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
@@ -388,17 +388,18 @@ def _format_as_problem(finding: CheckResult) -> str:
     return f"{finding.text} ({finding.hint})" if finding.hint else finding.text
 
 
-def _check_containers(config: Config, status: Mapping[str, Any], get_node: _GetNode) -> Iterator[CheckResult]:
+def _check_containers(config: Config, status: Status, get_node: _GetNode) -> Iterator[CheckResult]:
     """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs."""
     section = config.enforcement
     if not _is_simulated(config):
         yield from doctor_checks.check_container_enforcement(status)
-    if status.get("agent", {}).get("observeOnly"):
+    if "agent" in status and status["agent"].get("observeOnly", False):
         return  # the allocations in the status are only a preview
     yield from doctor_checks.check_pods(status)
     if config.sources.has_kubelet_source and not status["notEnforced"]:
-        yield _check_reboot(config, get_node(), status.get("nri", {}))
-    online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
+        yield _check_reboot(config, get_node(), status.get("nri"))
+    cpus = status["cpus"]
+    online, shared, reserved = map(CPUSet.parse, (cpus["online"], cpus["shared"], cpus["reserved"]))
     if section.backend_traits.enforces_allocations and (non_exclusive := shared | reserved):
         plain = parse_parent_cgroup_path(section.parent)
         owners = [plain, exec_slice(plain)]
@@ -411,7 +412,7 @@ def _check_containers(config: Config, status: Mapping[str, Any], get_node: _GetN
         )
 
 
-def _check_reboot(config: Config, node: AdmissionSnapshot | AgentError, nri: Mapping[str, str]) -> CheckResult:
+def _check_reboot(config: Config, node: AdmissionSnapshot | AgentError, nri: NRIEntry | None) -> CheckResult:
     section = config.enforcement.nri
     if isinstance(node, AgentError):
         return CheckResult("reboot", Severity.WARNING, f"not checked: {node}", node.hint)

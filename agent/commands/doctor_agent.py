@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from agent.config.compare import digest_config
 from agent.config.load import LoadedConfig
@@ -16,6 +15,7 @@ from agent.config.schema import Config
 from agent.daemon.control import REFRESH
 from agent.daemon.inbox import RequestCancelledError
 from agent.errors import AgentError
+from agent.formats.status_types import Status
 from agent.formats.stored.state import NewerStateError
 from agent.installation.settings import parse_config_path
 from agent.node.cgroups.systemd import SystemdBus
@@ -46,7 +46,7 @@ class AgentProbe:
     """What is known about the agent's process."""
 
     findings: tuple[CheckResult, ...]
-    status: Mapping[str, Any] | None = None  # None unless the agent responds
+    status: Status | None = None  # None unless the agent responds
 
 
 def probe_agent(loaded: LoadedConfig) -> AgentProbe:
@@ -55,9 +55,9 @@ def probe_agent(loaded: LoadedConfig) -> AgentProbe:
     client = ControlClient(Path(config.control.socket), timeout_seconds=TIMEOUT_SECONDS)
     try:
         # Another thread answers `status`, so that request succeeds while the loop is blocked.
-        if client.call("status", {"cached": True})["ready"] and not _does_loop_respond(client):
+        if client.fetch_status(cached=True)["ready"] and not _does_loop_respond(client):
             return AgentProbe((_fail(f"{_name_agent(config)} hangs: its reconcile loop does not respond"),))
-        status = client.call("status", {})
+        status = client.fetch_status()
         return AgentProbe(tuple(_check_sockets(config)), status)
     except AgentNotRunningError as error:
         findings = [_explain_absence(loaded)]

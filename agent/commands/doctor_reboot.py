@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
+from agent.formats.status_types import NRIEntry
 from agent.model.plurals import format_count
 from agent.node.doctor import CheckResult, Severity
 from agent.policy.pods.foreign_annotations import IRQ_BALANCING
@@ -16,15 +17,15 @@ _LISTED_PODS = 3
 
 
 def check_reboot(
-    nri: Mapping[str, str], pods_that_do_not_wait: Sequence[str], *, starts_before_kubelet: bool, is_required: bool
+    nri: NRIEntry | None, pods_that_do_not_wait: Sequence[str], *, starts_before_kubelet: bool, is_required: bool
 ) -> CheckResult:
     """Return whether containers will wait for the agent after a reboot, and otherwise the remedy for this runtime.
 
-    nri: that part of the agent's status; empty if the agent does not use NRI.
+    nri: that part of the agent's status; None if the agent does not use NRI.
     starts_before_kubelet: whether the agent is an enabled systemd unit that waits for NRI.
     is_required: `enforcement.nri.required`.
     """
-    runtime, validator = nri.get("runtime", ""), nri.get("validator", Validator.DISCONNECTED)
+    runtime, validator = (nri["runtime"], nri["validator"]) if nri else ("", Validator.DISCONNECTED)
 
     def warn(cause: str, remedy: str) -> CheckResult:
         if runtime.lower().startswith("cri-o"):

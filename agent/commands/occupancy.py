@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 import grpc
@@ -31,6 +31,7 @@ from agent.commands.pods import (
 from agent.display.occupancy_text import format_occupancy, format_report_pods
 from agent.errors import AgentError
 from agent.formats.results.problems import decode_problems
+from agent.formats.status_types import ProblemFields
 from agent.model.problems import Problem, select_for_pods
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 from agent.proto.node_v1_pb2 import StatusRequest
@@ -149,7 +150,7 @@ def command(
 
 def _fetch_problems(node: Connection) -> list[Problem]:
     status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
-    return decode_problems(MessageToDict(status.state.node))
+    return decode_problems(cast("ProblemFields", MessageToDict(status.state.node)))
 
 
 @dataclass(slots=True)

@@ -23,6 +23,7 @@ from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
 from agent.formats.protocols.unit_files import unit_cgroup
 from agent.formats.results.status import select_problems
+from agent.formats.status_types import PodEntry
 from agent.formats.workloads.manifests import decode_manifests
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import MAX_CPUS, CPUSet
@@ -246,7 +247,7 @@ def pin_workload(
     if before is None and _fetch_pod_status(clients, pod) is not None:
         _check_manifest_is_readable(path)
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
-    node_before = clients.agent.call("status", {})
+    node_before = clients.agent.fetch_status()
     pins_memory = node_before["policy"]["memoryManagerPolicy"] == "Static"
     _check_required_resources(limits, pins_memory=pins_memory)
     if MEMORY in limits and limits[MEMORY].number <= 0:
@@ -305,7 +306,7 @@ def pin_workload(
             raise AgentError(
                 "the running agent is too old for --prefer", hint="restart it: `systemctl restart pinfold`"
             )
-        node = clients.agent.call("status", {})
+        node = clients.agent.fetch_status()
         conflicts = select_problems(node, ProblemKind.CPU_CONFLICT, f"default/{pod}")
         undo.pop_all()
     after = _fetch_admitted_pods(clients) if holders else {}
@@ -427,7 +428,7 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         )
     before = None
     with suppress(AgentNotRunningError):
-        before = clients.agent.call("status", {})
+        before = clients.agent.fetch_status()
     with ExitStack() as undo:
         if service:  # first, because the service must not start in the slice once its CPUs are released
             _remove_drop_in(clients, pod, drop_in, undo, has_manifest=has_manifest)
@@ -435,7 +436,7 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         undo.pop_all()
     try:
         clients.agent.call("look", {})
-        after = clients.agent.call("status", {})
+        after = clients.agent.fetch_status()
     except AgentNotRunningError:
         returned = give_back_without_agent(clients.systemd, _read_other_pins(path))
         if returned:
@@ -552,9 +553,9 @@ def _build_pod_manifest(
     return f"{services.PIN_MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
 
 
-def _fetch_pod_status(clients: HostClients, pod: str) -> Mapping[str, Any] | None:
+def _fetch_pod_status(clients: HostClients, pod: str) -> PodEntry | None:
     """Return the pod's status, or None if it is not admitted. Raises BadInputError if another pod has the same name."""
-    status = clients.agent.call("status", {})
+    status = clients.agent.fetch_status()
     for each in (*status["pods"], *status["refused"]):
         if (each["namespace"], each["name"]) == ("default", pod) and each["uid"] != pod_uid(pod):
             raise BadInputError(
@@ -563,8 +564,8 @@ def _fetch_pod_status(clients: HostClients, pod: str) -> Mapping[str, Any] | Non
     return next((each for each in status["pods"] if each["uid"] == pod_uid(pod)), None)
 
 
-def _fetch_admitted_pods(clients: HostClients) -> Mapping[str, Mapping[str, Any]]:
-    return {each["uid"]: each for each in clients.agent.call("status", {})["pods"]}
+def _fetch_admitted_pods(clients: HostClients) -> Mapping[str, PodEntry]:
+    return {each["uid"]: each for each in clients.agent.fetch_status()["pods"]}
 
 
 def _set_service_slice(clients: HostClients, service: str, slice_name: str, text: str, undo: ExitStack) -> bool:
@@ -611,7 +612,7 @@ def _request_reconcile(clients: HostClients) -> None:
             clients.agent.call("look", {})
 
 
-def _format_pin_result(subject: str, service: str, slice_name: str, status: Mapping[str, Any]) -> Iterator[str]:
+def _format_pin_result(subject: str, service: str, slice_name: str, status: PodEntry) -> Iterator[str]:
     container = status["containers"][0]
     kind = "shared" if container["isolation"] == "host" else "exclusive"
     yield f"{subject}: {kind} {format_cpus(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"

@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -38,6 +37,20 @@ from agent.display.table import (
     toned,
 )
 from agent.formats.results.problems import decode_problems, without_rejected_edits
+from agent.formats.status_types import (
+    AgentEntry,
+    BlockEntry,
+    ContainerEntry,
+    HostIsolationEntry,
+    Measurement,
+    NUMAEntry,
+    NUMAMemory,
+    PodEntry,
+    PodIdentity,
+    PodNote,
+    Status,
+    get_note,
+)
 from agent.formats.stored.evictions import describe_pending_starts
 from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
@@ -116,9 +129,9 @@ def command(
     """
     client = ControlClient(socket)
     names = [*pods, *read_pod_names(files)]
-    shown: Mapping[str, Any] | None = None
+    shown: Mapping[str, object] | None = None
     while True:
-        status = client.call("status", {"cached": shown is not None})
+        status = client.fetch_status(cached=shown is not None)
         if (current := _strip_interference_percentages(status)) != shown:
             chosen = filter_status(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:
@@ -139,11 +152,11 @@ def command(
         time.sleep(WATCH_SECONDS)
 
 
-def _list_pod_names(status: Mapping[str, Any]) -> set[str]:
+def _list_pod_names(status: Status) -> set[str]:
     return set(map(_format_namespaced_name, (*status["pods"], *status["refused"])))
 
 
-def _list_unread_pods(status: Mapping[str, Any], namespace: str | None) -> set[str]:
+def _list_unread_pods(status: Status, namespace: str | None) -> set[str]:
     """Return the pods that only a problem names, as when their manifest is invalid."""
     names = {UNKNOWN_POD}
     for problem in decode_problems(status):
@@ -151,7 +164,7 @@ def _list_unread_pods(status: Mapping[str, Any], namespace: str | None) -> set[s
     return names - _list_pod_names(status)
 
 
-def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
+def _strip_interference_percentages(status: Status) -> Mapping[str, object]:
     """Return a copy of the status with each interference measurement reduced to its level, such as "quiet".
 
     The percentages change with every sample, so --watch must not treat them as a status change.
@@ -160,23 +173,23 @@ def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, A
 
 
 def filter_status(
-    status: Mapping[str, Any],
+    status: Status,
     names: Sequence[str] = (),
     namespace: str | None = None,
     *,
     exclusive: bool = False,
     refused: bool = False,
-) -> Mapping[str, Any]:
+) -> Status:
     """Return the status with only the pods that match the filters. Raises NoSuchPodError if a named pod is not found."""
     admitted, rejected = list(status["pods"]), list(status["refused"])
     if names:
         known = {_format_namespaced_name(pod) for pod in (*admitted, *rejected)}
         wanted = {resolve_pod_name(name, namespace, known, problems=decode_problems(status)) for name in names}
-        admitted, rejected = (
-            [pod for pod in pods if _format_namespaced_name(pod) in wanted] for pods in (admitted, rejected)
-        )
+        admitted = [pod for pod in admitted if _format_namespaced_name(pod) in wanted]
+        rejected = [pod for pod in rejected if _format_namespaced_name(pod) in wanted]
     elif namespace is not None:
-        admitted, rejected = ([pod for pod in pods if pod["namespace"] == namespace] for pods in (admitted, rejected))
+        admitted = [pod for pod in admitted if pod["namespace"] == namespace]
+        rejected = [pod for pod in rejected if pod["namespace"] == namespace]
     if exclusive:
         admitted = [
             pod for pod in admitted if pod["cpus"] or any(each["isolation"] != "host" for each in pod["containers"])
@@ -192,7 +205,7 @@ def filter_status(
 
 
 def format_node_status(
-    status: Mapping[str, Any], now: float | None = None, *, wide: bool = False, width: int | None = None
+    status: Status, now: float | None = None, *, wide: bool = False, width: int | None = None
 ) -> Iterator[str]:
     """Format the full status as lines of text.
 
@@ -208,9 +221,11 @@ def format_node_status(
     if now is not None and "agent" in status:  # older agents do not send this field
         yield _format_agent_summary(status["agent"], now)
     cpus = status["cpus"]
-    names = {key: format_cpus(CPUSet.parse(cpus[key])) for key in ("online", "reserved", "shared")}
+    online, reserved, shared = (
+        format_cpus(CPUSet.parse(each)) for each in (cpus["online"], cpus["reserved"], cpus["shared"])
+    )
     isolated = f", {format_cpus(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
-    yield f"{names['online']} online, {names['reserved']} reserved, {names['shared']} shared{isolated}"
+    yield f"{online} online, {reserved} reserved, {shared} shared{isolated}"
     if policy["cpuManagerPolicy"] == "none":
         yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
@@ -241,7 +256,7 @@ def format_node_status(
         yield from format_pod_table(status, now, wide=wide, width=width)
 
 
-def _format_status_lines(status: Mapping[str, Any], output: str, *, include_node_summary: bool) -> Iterator[str]:
+def _format_status_lines(status: Status, output: str, *, include_node_summary: bool) -> Iterator[str]:
     wide, width = output == "wide", terminal_width(output)
     if output == "name":
         yield from (_format_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
@@ -253,12 +268,12 @@ def _format_status_lines(status: Mapping[str, Any], output: str, *, include_node
         yield "no matching pods"
 
 
-def _format_agent_summary(agent: Mapping[str, Any], now: float) -> str:
+def _format_agent_summary(agent: AgentEntry, now: float) -> str:
     page = f", status page {agent['page']}" if agent["page"] else ""
     return f"agent  PID {agent['pid']}, up {format_age(now - agent['startedSeconds'])}{page}"
 
 
-def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
+def _format_host_isolation(isolation: HostIsolationEntry) -> str:
     cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
     line = f"host isolation ({cpus}): "
     for index, (name, part) in enumerate(isolation["parts"].items()):
@@ -269,7 +284,7 @@ def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
     return line
 
 
-def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool, width: int | None = None) -> Iterator[str]:
+def format_numa_table(nodes: Sequence[NUMAEntry], *, wide: bool, width: int | None = None) -> Iterator[str]:
     """Yield a table of the free resources on each NUMA node.
 
     Memory is shown if the memory manager allocates it. Nodes with neither CPUs nor memory share one line below the table.
@@ -308,13 +323,13 @@ def _format_cpu_list(cpus: str) -> Cell:
     return Cell(format_cpus(listed) if listed else "", brief=format_count(len(listed), "CPU"))
 
 
-def _format_free_memory(memory_state: Mapping[str, Any]) -> Cell:
+def _format_free_memory(memory_state: NUMAMemory) -> Cell:
     free = format_bytes(memory_state["free"])
     return Cell(f"{free} of {format_bytes(memory_state['allocatable'])}", brief=free)
 
 
 def format_pod_table(
-    status: Mapping[str, Any],
+    status: Status,
     now: float | None = None,
     *,
     wide: bool = False,
@@ -364,12 +379,13 @@ def _rank_dispensable_columns(rows: Sequence[Mapping[str, str | Cell]]) -> list[
     return sorted((head for head in cells if not is_required(head)), key=lambda head: not cells[head] <= silent)
 
 
-def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterator[str]:
+def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
     for pod in status["pods"]:
         name = _format_namespaced_name(pod)
-        for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
-            if pod.get(mark):
-                yield f"{name} " + toned(word, Tone.WARNING) + f": {format_cause(pod[mark])}"
+        words: Mapping[PodNote, str] = {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}
+        for mark, word in words.items():
+            if note := get_note(pod, mark):
+                yield f"{name} " + toned(word, Tone.WARNING) + f": {format_cause(note)}"
         if advice := pod.get("memoryNotPinned"):
             yield f"{name} " + toned("memory not pinned", Tone.WARNING) + f": {advice}"
         if granted := pod.get("cpuPreferences"):
@@ -396,11 +412,11 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
             yield f"{name} shares CPUs: {format_cause(reason)}"
         if has_interference(pod):
             yield f"{name} " + toned("disturbed", Tone.WARNING) + f": `pinfold explain {name}` shows the cause"
-    for pod in status["refused"]:
-        message = format_cause(pod["message"])
-        yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {message}"
-        if pod["hint"]:
-            yield f"  hint: {replace_cores_with_cpus(pod['hint'])}"
+    for rejected in status["refused"]:
+        name, message = _format_namespaced_name(rejected), format_cause(rejected["message"])
+        yield f"{name} " + toned("rejected", Tone.BAD) + f": {rejected['reason']}: {message}"
+        if rejected["hint"]:
+            yield f"  hint: {replace_cores_with_cpus(rejected['hint'])}"
     listed = _list_pod_names(status)
     evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
     for index, each in enumerate(evictions):
@@ -415,34 +431,38 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         yield "rejected pods are retried automatically when resources are released"
 
 
-def _list_shared_pool_reasons(pod: Mapping[str, Any], *, per_container: bool) -> list[str]:
+def _list_shared_pool_reasons(pod: PodEntry, *, per_container: bool) -> list[str]:
     """Return the reasons why a pod uses the shared pool. Reasons already shown as pod warnings are omitted.
 
     per_container: return one reason per container instead of one for the whole pod.
     """
     # a container in a pod shared pool is pinned, and its row says so
     unpinned = [container for container in pod["containers"] if container["isolation"] != Isolation.POD]
-    reasons = dict.fromkeys(each.get("whyShared", "") for each in (unpinned if per_container else [pod]))
-    return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
+    reasons = [each.get("whyShared", "") for each in unpinned] if per_container else [get_note(pod, "whyShared")]
+    warnings = [get_note(pod, mark) for mark in POD_MARKS]
+    return [each for each in dict.fromkeys(reasons) if each and each not in warnings]
 
 
-def _list_pod_and_container_allocations(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+def _list_pod_and_container_allocations(pod: PodEntry) -> Sequence[ContainerEntry]:
     """Return one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
-    whole = {
+    whole: ContainerEntry = {
         "name": "",
         "cpus": pod["cpus"] or "",
         "isolation": "",
         "memory": pod["memory"],
         "coreTypes": pod.get("coreTypes", {}),
+        "whyShared": "",
+        "enforcement": None,
+        "enforcementReason": "",
     }
     return [*([whole] if pod["cpus"] or pod["memory"] else []), *pod["containers"]]
 
 
 def _build_pod_table_rows(
-    pod: Mapping[str, Any], cpus_by_numa_node: Mapping[int, CPUSet], now: float | None
+    pod: PodEntry, cpus_by_numa_node: Mapping[int, CPUSet], now: float | None
 ) -> Iterator[dict[str, str | Cell]]:
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
-    marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _KERNEL_MARKS), "")
+    marked = next((word for mark, word in POD_MARKS.items() if get_note(pod, mark) and mark not in _KERNEL_MARKS), "")
     since = pod.get("admittedSeconds")
     for part in _list_pod_and_container_allocations(pod):
         cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
@@ -466,18 +486,18 @@ def _build_pod_table_rows(
         }
 
 
-def _format_interference_columns(measurement: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
+def _format_interference_columns(measurement: Measurement | None) -> Mapping[str, str | Cell]:
     if measurement is None:
         return {}
     level = Cell(summarize_measurement(measurement), _LEVEL_TONES.get(measurement["level"], Tone.WARNING))
     return {"INTERFERENCE": level, **{name.upper(): format_percent(measurement[name]) for name in MEASURES}}
 
 
-def format_memory_block(block: Mapping[str, Any]) -> str:
+def format_memory_block(block: BlockEntry) -> str:
     """Format a memory block, such as "4 GiB on NUMA 0"."""
     kind = "" if block["type"] == "memory" else f"{block['type']} "
     return f"{kind}{format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
 
 
-def _format_namespaced_name(pod: Mapping[str, Any]) -> str:
+def _format_namespaced_name(pod: PodIdentity) -> str:
     return f"{pod['namespace']}/{pod['name']}"

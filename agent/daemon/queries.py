@@ -18,6 +18,7 @@ from agent.daemon.inbox import Inbox, RequestCancelledError
 from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.display.explanation import Explanation
+from agent.formats.status_types import HostIsolationEntry, Status
 from agent.formats.workloads.pod_names import full_names
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.node.machine.devices import locate_device
@@ -89,7 +90,7 @@ class ControlQueries:
         finally:
             self._refreshing.release()
 
-    def _build_status(self, view: NodeView, isolation: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    def _build_status(self, view: NodeView, isolation: HostIsolationEntry | None) -> Status:
         status = view.with_failed_checks(self.outputs.health_checks.problems()).status(
             interference=self.meter.interference
         )

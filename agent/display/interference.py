@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, cast
 
+from agent.formats.status_types import InterferenceEntry, Measure, Measurement, PodEntry, Status
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
 from agent.model.safe_text import visible
 
-# As in the JSON of `pinfold status`. Importing them from the policies would slow down the start of that command.
-MEASURES = ("lost", "others", "steal")
+MEASURES: tuple[Measure, ...] = ("lost", "others", "steal")
 
 
 def format_percent(fraction: float | None) -> str:
@@ -18,22 +18,22 @@ def format_percent(fraction: float | None) -> str:
     return "unknown" if fraction is None else f"{fraction:.0%}"
 
 
-def summarize_measurement(measurement: Mapping[str, Any]) -> str:
+def summarize_measurement(measurement: Measurement) -> str:
     """Return a short label for a CPU interference measurement.
 
     The label is "quiet", "unknown", or the metric that exceeds its threshold, such as "lost 17%".
     """
     excess = measurement["excess"]
-    return f"{excess} {format_percent(measurement[excess])}" if excess else str(measurement["level"])
+    return f"{excess} {format_percent(measurement[excess])}" if excess else measurement["level"]
 
 
-def describe_measured_container(measurement: Mapping[str, Any]) -> str:
+def describe_measured_container(measurement: Measurement) -> str:
     """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
     who = f"container {measurement['container']}" if measurement["container"] else "the whole pod"
     return f"{who} on {format_cpus(CPUSet.parse(measurement['cpus']))}"
 
 
-def describe_measurement(measurement: Mapping[str, Any]) -> str:
+def describe_measurement(measurement: Measurement) -> str:
     """Describe all metrics of a CPU interference measurement. If some are unknown, include the reason."""
     if all(measurement[name] is None for name in MEASURES):
         return f"unknown: {measurement['reason']}"
@@ -42,18 +42,18 @@ def describe_measurement(measurement: Mapping[str, Any]) -> str:
     return f"{measurement['level']} in the last {measurement['windowSeconds']:.0f} s: {shares}{why}"
 
 
-def attach_measurements_to_pods(status: Mapping[str, Any]) -> Mapping[str, Any]:
+def attach_measurements_to_pods(status: Status) -> Status:
     """Return the node status with each pod's interference measurements added as `readings`, keyed by container.
 
     For each pod, the pod-level measurement precedes those of its containers.
     """
-    by_pod: dict[str, dict[str, Mapping[str, Any]]] = {}
+    by_pod: dict[str, dict[str, InterferenceEntry]] = {}
     for each in status.get("interference", ()):  # absent in the status of older agents
         by_pod.setdefault(each["uid"], {})[each["container"]] = each
     return {**status, "pods": [{**pod, "readings": by_pod.get(pod["uid"], {})} for pod in status["pods"]]}
 
 
-def has_interference(pod: Mapping[str, Any]) -> bool:
+def has_interference(pod: PodEntry) -> bool:
     """Return whether a pod or any of its containers suffers CPU interference.
 
     pod: a status entry from `attach_measurements_to_pods`.
@@ -63,7 +63,8 @@ def has_interference(pod: Mapping[str, Any]) -> bool:
 
 def render_finding(finding: Mapping[str, Any]) -> Iterator[str]:
     """Render one entry of the `interference` list of `pinfold explain -o json` as text lines."""
-    lines = [f"  interference for {describe_measured_container(finding)}: {describe_measurement(finding)}"]
+    measurement = cast("Measurement", finding)
+    lines = [f"  interference for {describe_measured_container(measurement)}: {describe_measurement(measurement)}"]
     for cause in finding["causes"] or ():
         lines += [f"    cause: {cause['message']}", f"      remedy: {cause['remedy']}"]
     if finding["causes"] == []:

@@ -23,6 +23,7 @@ from enum import StrEnum
 from itertools import zip_longest
 
 from agent.display.terminal_text import Styled, Unwrapped, display_width, leading_part, split_to_width, wrap_line
+from agent.formats.status_types import PodNote
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
 from agent.model.safe_text import visible
@@ -34,7 +35,7 @@ _ELLIPSIS = "..."
 _NAME_SUFFIX = 6  # a controller ends a pod's name with "-" and five random characters
 NOTHING = "-"  # an empty cell would shift the columns for awk and cut
 # the problems that a running pod can have: status key -> displayed label
-POD_MARKS = {
+POD_MARKS: Mapping[PodNote, str] = {
     "notApplied": "not applied",
     "unplaced": "unplaced",
     "degraded": "degraded",

@@ -11,6 +11,7 @@ Every function is pure: the caller reads and writes. Text and HTML for people ar
 | queues/ | queues, pod groups and jobs |
 | protocols/ | NRI, systemd's unit files, and the API server's reviews, lists and Leases |
 | results/ | the JSON output of commands |
+| status_types.py | the keys of the status |
 
 Rules:
 
@@ -23,7 +24,7 @@ To change a format:
 | --- | --- |
 | a pod field that the policies read | workloads/pods.py; stored/state.py if it must survive a restart |
 | a field of the state file | stored/state.py, and checkpoints/FORMATS.md |
-| a field of the status | results/status.py; served/node_messages.py for gRPC; ../display/page/ for the page |
+| a field of the status | status_types.py and results/status.py; served/node_messages.py for gRPC; ../display/page/ for the page |
 | a field of the occupancy report | occupancy.py in served/, ../model/ and ../policy/; release/reference/report_schema.py |
 
 An error names the path of the field:

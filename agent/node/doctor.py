@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any
 
 from agent.display.interference import attach_measurements_to_pods, has_interference
 from agent.display.table import POD_MARKS
 from agent.errors import AgentError
 from agent.file_types import exists
 from agent.formats.results.problems import decode_problems, without_rejected_edits
+from agent.formats.status_types import PodIdentity, PodNote, Status, get_note
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus, join_names
@@ -68,12 +68,9 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first
 # a state file is at most a few MiB, and is written next to the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS, _LISTED_UNITS = 5, 8
-# by key of a pod in the status
-_POD_FINDINGS = {
+_POD_FINDINGS: Mapping[PodNote, str] = {
     **POD_MARKS,
     "resizeMessage": "not resized",
-    "message": "rejected",
-    "disturbed": "disturbed",
     "memoryNotPinned": "without pinned memory",
 }
 _CHECK_NAMES = {  # in `doctor -o json`; any other kind is listed as "agent"
@@ -269,23 +266,23 @@ def check_conflicting_services(root: Path, agent_pids: Collection[int] = ()) -> 
         yield CheckResult("services", Severity.OK, text)
 
 
-def check_container_enforcement(status: Mapping[str, Any]) -> Iterator[CheckResult]:
+def check_container_enforcement(status: Status) -> Iterator[CheckResult]:
     """Check that the kernel enforces the allocations of the running containers.
 
     status: the status of the running agent.
     """
-    if "enforcement" not in status:
+    if not status.get("enforcement"):
         text = "cannot check the containers: the running agent is an earlier version"
         yield CheckResult("containers", Severity.WARNING, text, "restart the agent")
         return
     found = [CheckResult("containers", Severity.WARNING, status["notEnforced"])] if status["notEnforced"] else []
-    for mark, level in (("notApplied", Severity.FAILURE), ("unverified", Severity.WARNING)):
-        found += _list_marked_pods(status, mark, "containers", level, "enforcement")
+    found += _list_marked_pods(status, "notApplied", "containers", Severity.FAILURE, "enforcement")
+    found += _list_marked_pods(status, "unverified", "containers", Severity.WARNING, "enforcement")
     text = f"the kernel enforces the allocations of all running containers ({status['enforcement']['applied']})"
     yield from found or [CheckResult("containers", Severity.OK, text)]
 
 
-def check_agent_problems(status: Mapping[str, Any], reported: Sequence[str] = ()) -> Iterator[CheckResult]:
+def check_agent_problems(status: Status, reported: Sequence[str] = ()) -> Iterator[CheckResult]:
     """List the readiness and every problem of the running agent, except those that other checks have `reported`."""
     if not status["ready"]:
         yield CheckResult("agent", Severity.FAILURE, "the agent is not ready", "fix the problems below")
@@ -295,7 +292,7 @@ def check_agent_problems(status: Mapping[str, Any], reported: Sequence[str] = ()
             yield CheckResult(_CHECK_NAMES.get(problem.kind, "agent"), Severity.WARNING, str(problem), hint)
 
 
-def check_pods(status: Mapping[str, Any]) -> Iterator[CheckResult]:
+def check_pods(status: Status) -> Iterator[CheckResult]:
     """List the pods of the running agent that are marked, disturbed or rejected, or whose resize is not applied."""
     yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "devices")
     for mark in POD_MARKS:
@@ -303,26 +300,28 @@ def check_pods(status: Mapping[str, Any]) -> Iterator[CheckResult]:
             yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "troubleshooting")
     yield from _list_marked_pods(status, "memoryNotPinned", "pods", Severity.WARNING, "allocation")
     yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "resize")
-    disturbed = []
-    for pod in filter(has_interference, attach_measurements_to_pods(status)["pods"]):
-        advice = f"`pinfold explain {pod['namespace']}/{pod['name']}` shows the cause"
-        disturbed.append({**pod, "disturbed": advice})
-    yield from _list_marked_pods({"pods": disturbed}, "disturbed", "pods", Severity.WARNING, "interference")
-    rejected = without_rejected_edits(status)["refused"]
-    yield from _list_marked_pods({"pods": rejected}, "message", "pods", Severity.WARNING, "explain")
-
-
-def _list_marked_pods(
-    status: Mapping[str, Any], mark: str, check: str, level: Severity, page: str
-) -> list[CheckResult]:
-    """Return one result for each of the first pods that have this mark. The last result points to a page of the manual."""
-    pods = [pod for pod in status["pods"] if pod.get(mark)]
-    texts = [
-        f"{pod['namespace']}/{pod['name']} {_POD_FINDINGS[mark]}: {format_cause(pod[mark])}"
-        for pod in pods[:_LISTED_PODS]
+    disturbed = [
+        (pod, f"`pinfold explain {pod['namespace']}/{pod['name']}` shows the cause")
+        for pod in attach_measurements_to_pods(status)["pods"]
+        if has_interference(pod)
     ]
+    yield from _list_pods(disturbed, "disturbed", "pods", Severity.WARNING, "interference")
+    rejected = [(pod, pod["message"]) for pod in without_rejected_edits(status)["refused"] if pod["message"]]
+    yield from _list_pods(rejected, "rejected", "pods", Severity.WARNING, "explain")
+
+
+def _list_marked_pods(status: Status, mark: PodNote, check: str, level: Severity, page: str) -> list[CheckResult]:
+    marked = [(pod, note) for pod in status["pods"] if (note := get_note(pod, mark))]
+    return _list_pods(marked, _POD_FINDINGS[mark], check, level, page)
+
+
+def _list_pods(
+    pods: Sequence[tuple[PodIdentity, str]], finding: str, check: str, level: Severity, page: str
+) -> list[CheckResult]:
+    """Return one result for each of the first pods, with its cause. The last result points to a page of the manual."""
+    texts = [f"{pod['namespace']}/{pod['name']} {finding}: {format_cause(cause)}" for pod, cause in pods[:_LISTED_PODS]]
     if (more := len(pods) - _LISTED_PODS) > 0:
-        texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {_POD_FINDINGS[mark]}")
+        texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {finding}")
     hint = f"run `pinfold status`, and see `pinfold docs {page}`"
     return [
         CheckResult(check, level, text, hint if number == len(texts) else "") for number, text in enumerate(texts, 1)

@@ -15,10 +15,13 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from agent.errors import AgentError
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
+
+if TYPE_CHECKING:
+    from agent.formats.status_types import Status
 
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
 MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node
@@ -96,6 +99,13 @@ class ControlClient:
                 f"{self._path}: {error}", hint="check whether the agent is hung or has just exited"
             ) from error
         return self._parse_response(response)
+
+    def fetch_status(self, *, cached: bool = False) -> Status:
+        """Return the node's status. Raises the errors of `call`.
+
+        cached: do not wait for the reconcile loop to refresh it.
+        """
+        return cast("Status", self.call("status", {"cached": True} if cached else {}))
 
     def _parse_response(self, response: bytes) -> Mapping[str, Any]:
         try:

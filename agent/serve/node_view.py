@@ -8,10 +8,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import Any
 
 from agent.display.explanation import Explanation, explain, with_queue_history, with_warnings
 from agent.formats.results.status import encode_status
+from agent.formats.status_types import Status
 from agent.formats.stored.evictions import encode_eviction
 from agent.model.eviction import Eviction, StopEffect
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
@@ -85,7 +85,7 @@ class NodeView(AgentRuntimeStatus):
         problems = (*failed, *self.problems[self.failed_checks :])
         return replace(self, problems=problems, ready=not failed, failed_checks=len(failed))
 
-    def status(self, *, pods: bool = True, interference: NodeInterference | None = None) -> dict[str, Any]:
+    def status(self, *, pods: bool = True, interference: NodeInterference | None = None) -> Status:
         """Return the node's status in the format of `pinfold status -o json`.
 
         pods: whether to include the pods.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import replace
 
 import pytest
@@ -20,6 +19,7 @@ from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.node_report import decode_report
 from release.reference.schema_rows import rows
+from release.reference.status_schema import status_schema
 from tests.docs.pages import PAGES, ROOT, fenced
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
@@ -168,6 +168,4 @@ def test_documented_status_keys_match_a_running_agent(tmp_path):
     sample = published("status.sample.json")
     for keys in (lambda each: each, lambda each: each["agent"], lambda each: each["pods"][0]):
         assert list(keys(sample)) == list(keys(real))
-    section = (REFERENCE / "schemas.md").read_text().partition("\n## Status")[2]
-    listed = {key for line in section.splitlines() for key in re.findall(r"`(\w+)`", line.partition(" | ")[0])}
-    assert listed == {*real, "hostIsolation", "nri"}
+    Draft202012Validator(closed(status_schema())).validate(real)

@@ -28,6 +28,7 @@ from agent.daemon.enforce.starts import (
     start_outcome,
 )
 from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
+from agent.formats.status_types import NRIEntry
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.derived import without_key
@@ -74,7 +75,7 @@ class StartGate:
         """The reason why containers may start unpinned; None if the gate is working."""
         return self._connection.problem
 
-    def describe_runtime(self) -> dict[str, str]:
+    def describe_runtime(self) -> NRIEntry:
         """Return the runtime and the state of its validator, for the status."""
         return {"runtime": str(self._connection.runtime or ""), "validator": str(self._connection.validator)}
 

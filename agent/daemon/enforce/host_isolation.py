@@ -21,6 +21,7 @@ from agent.config.schema import Config
 from agent.daemon.decide.rules import read_boot_id
 from agent.daemon.decide.state import Snapshot
 from agent.errors import AgentError
+from agent.formats.status_types import HostIsolationEntry, IsolationPart
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.problems import Problem
@@ -174,11 +175,11 @@ class HostIsolation:
                 }
             return _collect_failure_messages(self._report.result, self._report.ban_error)
 
-    def status(self) -> Mapping[str, Any] | None:
+    def status(self) -> HostIsolationEntry | None:
         """Return the isolation status of the host's services, IRQs and workqueues, or None if host isolation is disabled."""
         if not self._goal.parts:
             return None
-        report, parts = self._report, dict[str, Any]()
+        report, parts = self._report, dict[str, IsolationPart]()
         is_current = report.goal == self._goal and not self._is_stalled() and not self._worker.crash_error
         for part in (each for each in IsolationTarget if each in self._goal.parts):
             if not is_current or (found := report.result.parts.get(part)) is None:

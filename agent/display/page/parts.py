@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from agent.display.interference import has_interference
 from agent.display.page.html_text import query_value, safe
 from agent.display.table import POD_MARKS
+from agent.formats.status_types import NUMAEntry, PodEntry, PodIdentity, PodNote, get_note
 from agent.model.cpuset import CPUSet
 from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import replace_cores_with_cpus
 
 # a pod's status omits the last two keys if they are empty
-PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met", "memoryNotPinned": "memory not pinned"}
+PAGE_MARKS: Mapping[PodNote, str] = {
+    **POD_MARKS,
+    "unmetPreferences": "preferences not met",
+    "memoryNotPinned": "memory not pinned",
+}
 _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 
 
-def format_pod_name(pod: Mapping[str, Any]) -> str:
+def format_pod_name(pod: PodIdentity) -> str:
     """Return the pod's "namespace/name"."""
     return f"{pod['namespace']}/{pod['name']}"
 
 
-def get_exclusive_cpus(pod: Mapping[str, Any]) -> CPUSet:
+def get_exclusive_cpus(pod: PodEntry) -> CPUSet:
     """Return the CPUs that are allocated exclusively to a pod or its containers."""
     if pod["cpus"]:
         return CPUSet.parse(pod["cpus"])
@@ -32,7 +36,7 @@ def get_exclusive_cpus(pod: Mapping[str, Any]) -> CPUSet:
     return CPUSet(mask)
 
 
-def get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
+def get_free_amount(numa_node: NUMAEntry, resource: str) -> int:
     """Return the free CPUs or bytes of an entry of `numa` in the status."""
     if resource == "cpu":
         return len(CPUSet.parse(numa_node["shared"]) | CPUSet.parse(numa_node["freeIsolated"]))
@@ -58,7 +62,7 @@ def render_color_swatch(classes: str) -> str:
     )
 
 
-def render_explain_link(pod: Mapping[str, Any], text: str) -> str:
+def render_explain_link(pod: PodIdentity, text: str) -> str:
     """Render a link to the pod's explanation page."""
     return f'<a href="explain?{safe("pod=" + query_value(format_pod_name(pod)))}">{text}</a>'
 
@@ -68,10 +72,15 @@ def render_highlight_attributes(key: str, cpus: CPUSet) -> str:
     return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
 
 
-def render_search_attributes(pod: Mapping[str, Any], *extra_keywords: str) -> str:
+def render_search_attributes(pod: PodEntry, *extra_keywords: str) -> str:
     """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
-    containers = [container["name"] for container in pod.get("containers", ())]
-    marks = [word for mark, word in PAGE_MARKS.items() if pod.get(mark)]
+    containers = [container["name"] for container in pod["containers"]]
+    marks = [word for mark, word in PAGE_MARKS.items() if get_note(pod, mark)]
     marks += ["disturbed"] if has_interference(pod) else []
-    text = " ".join([format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *extra_keywords])
+    return render_keywords(pod, [*containers, pod["qos"], pod["phase"], *marks, *extra_keywords])
+
+
+def render_keywords(pod: PodIdentity, keywords: Sequence[str]) -> str:
+    """Return the attributes by which the search box finds an admitted or rejected pod."""
+    text = " ".join([format_pod_name(pod), *keywords])
     return f'data-pod="{safe(format_pod_name(pod))}" data-words="{safe(text.lower())}"'

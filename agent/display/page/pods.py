@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 from agent.display.interference import has_interference, summarize_measurement
 from agent.display.page.html_text import safe
@@ -16,13 +15,12 @@ from agent.display.page.parts import (
     render_highlight_attributes,
     render_search_attributes,
 )
+from agent.formats.status_types import BlockEntry, ContainerEntry, PodEntry, Status, get_note
 from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.verdicts import format_cause
-
-PodStatus = Mapping[str, Any]  # an entry of `pods` in the status, with its interference `readings`
 
 _EXPANDED_PODS = 32  # further pinned pods are collapsed
 _NAME_END = 6  # characters that are never cut: a controller ends a pod's name with "-" and five random characters
@@ -31,7 +29,7 @@ _PINNED_COLUMNS = ("Pod", "CPUs", "NUMA", "Containers", "Memory", "State")
 _SHARED_COLUMNS = ("Pod", "QoS", "Reason", "State")
 
 
-def render_pods(status: Mapping[str, Any], colors: Mapping[str, str]) -> str:
+def render_pods(status: Status, colors: Mapping[str, str]) -> str:
     """Render the sections of pinned and shared pods. Pods with a problem come first, and the others are sorted by name."""
     pods = sorted(status["pods"], key=lambda pod: (not _has_problem(pod), format_pod_name(pod)))
     if not pods:
@@ -44,7 +42,7 @@ def render_pods(status: Mapping[str, Any], colors: Mapping[str, str]) -> str:
         content += f'<details id="more-pods"><summary>{len(more)} more</summary>{_render_table(_PINNED_COLUMNS, more)}</details>'
     sections = f"<section {_size_name_column(pods)}><h2>Pinned pods ({len(pinned)})</h2>{content}</section>"
     if shared:
-        cpus = status["cpus"]["online" if status.get("released") else "shared"]
+        cpus = status["cpus"]["online" if status["released"] else "shared"]
         sections += (
             f'<section {_size_name_column(pods)}><details id="shared-pods">'
             f"<summary><h2>Shared pods ({len(shared)})</h2></summary>"
@@ -54,21 +52,21 @@ def render_pods(status: Mapping[str, Any], colors: Mapping[str, str]) -> str:
     return sections
 
 
-def _size_name_column(pods: Sequence[PodStatus]) -> str:
+def _size_name_column(pods: Sequence[PodEntry]) -> str:
     """Return the attribute that widens the first column for long names. A character takes about 0.7% of a wide page."""
     longest = max(len(format_pod_name(pod)) for pod in pods)
     return f'style="--name-width:{min(max(round(0.7 * longest) + 3, 24), 46)}%"'
 
 
-def _has_problem(pod: PodStatus) -> bool:
-    return has_interference(pod) or any(pod.get(mark) for mark in PAGE_MARKS)
+def _has_problem(pod: PodEntry) -> bool:
+    return has_interference(pod) or any(get_note(pod, mark) for mark in PAGE_MARKS)
 
 
-def _is_pinned(pod: PodStatus) -> bool:
+def _is_pinned(pod: PodEntry) -> bool:
     return bool(get_exclusive_cpus(pod) or _list_memory_blocks(pod))
 
 
-def _list_memory_blocks(pod: PodStatus) -> Sequence[Mapping[str, Any]]:
+def _list_memory_blocks(pod: PodEntry) -> Sequence[BlockEntry]:
     """Return a pod's pinned memory. The blocks of its containers are part of a pod-level block, if there is one."""
     return pod["memory"] or [block for container in pod["containers"] for block in container["memory"]]
 
@@ -85,7 +83,7 @@ def _render_cell(column: str, text: str, html: str | None = None) -> str:
     return f'<td class="{column}-column" title="{safe(text)}">{safe(text) if html is None else html}</td>'
 
 
-def _render_name_cell(pod: PodStatus, color: str = "") -> str:
+def _render_name_cell(pod: PodEntry, color: str = "") -> str:
     """Render a pod's name. If it does not fit, it loses its middle, because its end tells replicas apart."""
     name, swatch = format_pod_name(pod), f"{render_color_swatch(color)} " if color else ""
     text = safe(name)
@@ -97,7 +95,7 @@ def _render_name_cell(pod: PodStatus, color: str = "") -> str:
     return f'<th scope="row" title="{safe(name)}">{swatch}{render_explain_link(pod, text)}</th>'
 
 
-def _render_pinned_row(pod: PodStatus, color: str, cpus_by_numa_node: Mapping[int, CPUSet]) -> str:
+def _render_pinned_row(pod: PodEntry, color: str, cpus_by_numa_node: Mapping[int, CPUSet]) -> str:
     cpus, blocks = get_exclusive_cpus(pod), _list_memory_blocks(pod)
     nodes = [node for node, own in cpus_by_numa_node.items() if own & cpus]
     nodes += [node for block in blocks for node in block["numa"]]
@@ -118,26 +116,26 @@ def _render_pinned_row(pod: PodStatus, color: str, cpus_by_numa_node: Mapping[in
     )
 
 
-def _render_container_attributes(pod: PodStatus, container: Mapping[str, Any]) -> str:
+def _render_container_attributes(pod: PodEntry, container: ContainerEntry) -> str:
     cpus = CPUSet() if container["isolation"] == "host" else CPUSet.parse(container["cpus"])
     return render_highlight_attributes(f"row {format_pod_name(pod)} {container['name']}", cpus)
 
 
-def _describe_container(container: Mapping[str, Any], pod: PodStatus) -> str:
+def _describe_container(container: ContainerEntry, pod: PodEntry) -> str:
     if container["isolation"] == "container":
         has_all = CPUSet.parse(container["cpus"]) == get_exclusive_cpus(pod)
         return container["name"] if has_all else f"{container['name']} ({container['cpus']})"
     return f"{container['name']} ({'pod pool' if container['isolation'] == 'pod' else 'shared'})"
 
 
-def _describe_memory(blocks: Sequence[Mapping[str, Any]]) -> str:
+def _describe_memory(blocks: Sequence[BlockEntry]) -> str:
     """List the sizes of pinned memory. They are not added up, because containers reuse an init container's memory."""
     ordered = sorted(blocks, key=lambda block: block["type"] != "memory")
     return ", ".join(f"{format_bytes(block['size'])} {block['type']}".removesuffix(" memory") for block in ordered)
 
 
-def _render_shared_row(pod: PodStatus) -> str:
-    reason = pod.get("whyShared") or next(filter(None, (each.get("whyShared") for each in pod["containers"])), "")
+def _render_shared_row(pod: PodEntry) -> str:
+    reason = pod["whyShared"] or next(filter(None, (each["whyShared"] for each in pod["containers"])), "")
     return (
         f"<tr {render_search_attributes(pod, 'shared')}>{_render_name_cell(pod)}{_render_cell('qos', pod['qos'])}"
         + _render_cell("reason", format_cause(reason).removeprefix(f"QoS class {pod['qos']}: "))
@@ -145,14 +143,14 @@ def _render_shared_row(pod: PodStatus) -> str:
     )
 
 
-def _render_badges(pod: PodStatus) -> Iterator[str]:
+def _render_badges(pod: PodEntry) -> Iterator[str]:
     """Yield what is known about a pod, most urgent first. The page's other sections say why something is not known."""
     for reading in pod["readings"].values():
         if reading["excess"]:
             yield _render_badge("bad", summarize_measurement(reading), "interference on the pod's exclusive CPUs")
     for mark, word in PAGE_MARKS.items():
-        if pod.get(mark):
-            yield _render_badge("bad" if mark == "notApplied" else "warn", word, format_cause(pod[mark]))
+        if get_note(pod, mark):
+            yield _render_badge("bad" if mark == "notApplied" else "warn", word, format_cause(get_note(pod, mark)))
     if pod["resize"] != "none":
         yield _render_badge("warn", f"resize {pod['resize']}", format_cause(pod["resizeMessage"]))
     if claimed := pod.get("claimedDevices"):

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from agent.display.page.html_text import safe
 from agent.display.page.parts import (
     format_pod_name,
     render_explain_link,
     render_hint,
-    render_search_attributes,
+    render_keywords,
     truncate_message,
 )
+from agent.formats.status_types import RejectedPodEntry, Status
 from agent.model.verdicts import format_cause
 
 _EXPANDED_REJECTIONS = 3  # further pods are collapsed
 
 
-def render_rejections(status: Mapping[str, Any]) -> str:
+def render_rejections(status: Status) -> str:
     """Render the section on rejected pods, or "" if there are none."""
     if not (items := [_render_rejection(each) for each in status["refused"]]):
         return ""
@@ -29,11 +27,12 @@ def render_rejections(status: Mapping[str, Any]) -> str:
     return f'<section class="trouble"><h2>Rejected pods ({len(items)}) {note}</h2>{content}</section>'
 
 
-def _render_rejection(rejection: Mapping[str, Any]) -> str:
+def _render_rejection(rejection: RejectedPodEntry) -> str:
     message = f'<p class="wrap">{safe(truncate_message(format_cause(rejection["message"])))}</p>'
     content = message + render_hint(rejection["hint"])
+    phase = ""  # only an admitted pod has one
     return (
-        f'<div class="refusal" {render_search_attributes(rejection, "rejected")}>'
+        f'<div class="refusal" {render_keywords(rejection, [rejection["qos"], phase, "rejected"])}>'
         f'<h3 class="wrap">{safe(format_pod_name(rejection))} <span class="pill bad">{safe(rejection["reason"])}</span> '
         f'<span class="note">{render_explain_link(rejection, "Full explanation")}</span></h3>{content}</div>'
     )

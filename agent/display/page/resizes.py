@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 from agent.display.page.html_text import safe
 from agent.display.page.parts import format_pod_name, render_hint, render_search_attributes
+from agent.formats.status_types import PodEntry
 from agent.model.byte_sizes import format_compared_bytes
 from agent.model.pod import Pod, ResourceRequirements, is_memory
 from agent.model.quantity import Quantity
@@ -17,7 +17,7 @@ _UNSET = ResourceRequirements()
 _WHOLE_POD = "(pod)"
 
 
-def render_resizes(pods: Sequence[Mapping[str, Any]], records: Mapping[str, PodRecord]) -> str:
+def render_resizes(pods: Sequence[PodEntry], records: Mapping[str, PodRecord]) -> str:
     """Render the section on pending and in-progress resizes, or "" if there are none.
 
     pods: the pods of the status.
@@ -27,7 +27,7 @@ def render_resizes(pods: Sequence[Mapping[str, Any]], records: Mapping[str, PodR
     return f"<section><h2>Active resizes ({len(items)})</h2>{''.join(items)}</section>" if items else ""
 
 
-def _render_resize(pod: Mapping[str, Any], record: PodRecord | None) -> str:
+def _render_resize(pod: PodEntry, record: PodRecord | None) -> str:
     lines = ["" if record is None else "; ".join(_describe_changes(record)), pod["resizeMessage"]]
     paragraphs = "".join(f'<p class="wrap">{safe(format_cause(line))}</p>' for line in lines if line)
     paragraphs += render_hint(pod["resizeHint"])

@@ -11,7 +11,7 @@ import base64
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Literal
 
 from agent.display.cpu_owners import RESERVED, SHARED
 from agent.display.interference import (
@@ -39,6 +39,7 @@ from agent.display.page.style import SCRIPT, STYLE
 from agent.display.page.topology_map import render_map
 from agent.display.topology_svg import OWNER_LOOKS, CPUOwner
 from agent.formats.results.problems import without_rejected_edits
+from agent.formats.status_types import NUMAEntry, NUMAMemory, PodEntry, PodNote, Status, get_note
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.state import PodRecord
@@ -66,7 +67,7 @@ HEADERS = {
 class PageContent:
     """The data that the status page is rendered from."""
 
-    status: Mapping[str, Any]  # as `agent.formats.results.status` encodes it
+    status: Status
     topology: Topology | None  # None omits the topology diagram
     owners: Mapping[int, CPUOwner]
     colours: Mapping[str, str]  # pod UID -> CSS class of its CPUs
@@ -138,11 +139,11 @@ def render_body(content: PageContent) -> str:
     return "".join(parts)
 
 
-def _render_summary(status: Mapping[str, Any]) -> str:
+def _render_summary(status: Status) -> str:
     state = '<span class="pill good">ready</span>' if status["ready"] else '<span class="pill bad">not ready</span>'
-    if status.get("released"):
+    if status["released"]:
         state += ' <span class="pill warn">released: no container is pinned</span>'
-    elif status.get("paused"):
+    elif status["paused"]:
         state += ' <span class="pill warn">paused: no new exclusive CPUs</span>'
     cpus, policy = status["cpus"], status["policy"]
     held = sum(len(CPUSet.parse(each["cpus"])) for node in status["numa"] for each in node["held"])
@@ -171,7 +172,7 @@ def _render_problems(problems: Sequence[str]) -> str:
     return f'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
 
 
-def _render_unapplied_allocations(pods: Sequence[Mapping[str, Any]]) -> str:
+def _render_unapplied_allocations(pods: Sequence[PodEntry]) -> str:
     items = "".join(
         f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))}</h3>'
         f'<p class="wrap">{safe(pod["notApplied"])}</p></div>'
@@ -181,7 +182,7 @@ def _render_unapplied_allocations(pods: Sequence[Mapping[str, Any]]) -> str:
     return items and f'<section class="trouble"><h2>Allocations not applied</h2>{items}</section>'
 
 
-def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
+def _render_interference(pods: Sequence[PodEntry]) -> str:
     items = ""
     for pod in filter(has_interference, pods):
         lines = "".join(
@@ -197,15 +198,16 @@ def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
     return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
 
 
-def _render_warnings(pods: Sequence[Mapping[str, Any]]) -> str:
+def _render_warnings(pods: Sequence[PodEntry]) -> str:
     """Render the reason for each amber badge, and for each pod that asks for exclusive CPUs in vain."""
-    words = {mark: word for mark, word in PAGE_MARKS.items() if mark != "notApplied"} | {"whyShared": "shared"}
+    words: dict[PodNote, str] = {**PAGE_MARKS, "whyShared": "shared"}
+    del words["notApplied"]
     affected: dict[tuple[str, str], list[str]] = {}  # a failure of the node affects many pods in the same way
     for pod in pods:
         for mark, word in words.items():
-            if pod.get(mark):
+            if note := get_note(pod, mark):
                 link = render_explain_link(pod, safe(format_pod_name(pod)))
-                affected.setdefault((word, pod[mark]), []).append(link)
+                affected.setdefault((word, note), []).append(link)
     items = "".join(
         f'<p class="refusal wrap"><span class="pill warn">{word}</span> {", ".join(links)}: {safe(truncate_message(message))}</p>'
         for (word, message), links in affected.items()
@@ -232,7 +234,7 @@ def _render_topology(content: PageContent) -> str:
     if content.topology is None:
         return ""
     owners = _add_interference_to_cpu_owners(content)
-    readings = content.status.get("interference", ())
+    readings = content.status["interference"]
     unknown = sorted({each["reason"] for each in readings if each["level"] == "unknown" and each["reason"]})
     note = f'<p class="soft wrap">Interference is not measured: {safe(truncate_message("; ".join(unknown)))}.</p>'
     return (
@@ -248,7 +250,7 @@ def _add_interference_to_cpu_owners(content: PageContent) -> Mapping[int, CPUOwn
 
     A container-level measurement overrides a pod-level one. Without enforcement nothing is measured, so no CPU is marked.
     """
-    owners, readings = dict(content.owners), content.status.get("interference", ())
+    owners, readings = dict(content.owners), content.status["interference"]
     is_unmeasured = all(each["level"] == "unknown" for each in readings)
     for reading in () if is_unmeasured and content.status["notEnforced"] else readings:
         for cpu in CPUSet.parse(reading["cpus"]):
@@ -295,20 +297,18 @@ def _render_numa_cards(content: PageContent) -> str:
     """Render one card per NUMA node, with its CPU and memory allocations by pod."""
     colors = {format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
     nodes = content.status["numa"]
-    items = len(nodes) + sum(len(each["held"]) for node in nodes for each in (node, *node["memory"]))
+    items = sum(1 + len(node["held"]) + sum(len(table["held"]) for table in node["memory"]) for node in nodes)
     awaited = CPUSet.of(cpu for cpu, owner in content.owners.items() if owner.use == "awaited")
     cards = "".join(_render_numa_card(node, colors, awaited, is_open=items <= _EXPANDED_NUMA_ITEMS) for node in nodes)
     return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
 
-def _render_numa_card(
-    numa_node: Mapping[str, Any], colors: Mapping[str, str], awaited: CPUSet, *, is_open: bool
-) -> str:
+def _render_numa_card(numa_node: NUMAEntry, colors: Mapping[str, str], awaited: CPUSet, *, is_open: bool) -> str:
     """Render a bar for each resource of a NUMA node. A bar expands to the list of its owners.
 
     awaited: the CPUs that are set aside for resizes.
     """
-    every, reserved, shared = (CPUSet.parse(numa_node[key]) for key in ("cpus", "reserved", "shared"))
+    every, reserved, shared = map(CPUSet.parse, (numa_node["cpus"], numa_node["reserved"], numa_node["shared"]))
     number = numa_node["node"]
     owners = [(each["pod"], colors.get(each["pod"], ""), CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
     owners += [("set aside for a resize", "shared awaited", awaited & every)] if awaited & every else []
@@ -355,7 +355,7 @@ def _render_stacked_bar(segments: Sequence[tuple[str, int]]) -> str:
     return f'<svg class="bar" viewBox="0 0 100 12" preserveAspectRatio="none" aria-hidden="true">{"".join(rects)}</svg>'
 
 
-def _render_memory(numa_memory: Mapping[str, Any]) -> tuple[str, str]:
+def _render_memory(numa_memory: NUMAMemory) -> tuple[str, str]:
     """Render the caption and bar of one type of memory on a NUMA node, and the list items of its owners."""
     free, total = numa_memory["free"], numa_memory["allocatable"]
     items = "".join(

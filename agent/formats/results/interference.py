@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Literal, cast
 
+from agent.formats.status_types import Measure, Measurement
 from agent.policy.cgroups.interference import InterferenceReading
 
 
-def encode_measurement(container: str, measurement: InterferenceReading) -> dict[str, Any]:
+def encode_measurement(container: str, measurement: InterferenceReading) -> Measurement:
     """Encode a container's CPU interference measurement as JSON.
 
     Each metric is a fraction from 0 to 1, or null if unknown. The `excess` field names the metric that exceeds its threshold.
     """
-    shares = {name: None if share is None else round(share, 4) for name, share in measurement.shares._asdict().items()}
+    lost, others, steal = (None if share is None else round(share, 4) for share in measurement.shares)
     return {
         "container": container,
         "cpus": str(measurement.cpus),
         "level": str(measurement.level),
-        "excess": measurement.measure_over_threshold,
-        **shares,
+        "excess": cast('Literal[Measure, ""]', measurement.measure_over_threshold),
+        "lost": lost,
+        "others": others,
+        "steal": steal,
         "windowSeconds": round(measurement.seconds, 1),
         "reason": measurement.reason,
     }

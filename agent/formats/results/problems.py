@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Any
 
+from agent.formats.status_types import PodIdentity, ProblemEntry, ProblemFields, Status
 from agent.model.problems import Problem, ProblemKind
 
 _EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
@@ -18,7 +17,7 @@ _UNDECIDED = ("AwaitingQueue", "Waiting")  # the reasons in `refused` for an edi
 _GENERAL_REMEDY = "see `pinfold docs troubleshooting`"
 
 
-def encode_problem(message: str) -> dict[str, Any]:
+def encode_problem(message: str) -> ProblemEntry:
     """Return the element of `problemDetails` for a problem."""
     problem = Problem.of(message)
     remedy = problem.remedy or _GENERAL_REMEDY
@@ -31,7 +30,7 @@ def _decode_earlier_problem(message: str) -> Problem:
     return Problem(message, kind, re.findall(r" pod (\S+)", message) if kind is ProblemKind.CPU_CONFLICT else ())
 
 
-def decode_problems(status: Mapping[str, Any]) -> list[Problem]:
+def decode_problems(status: ProblemFields) -> list[Problem]:
     """Return the problems in a status of any release."""
     if not status.get("problemDetails"):
         return list(map(_decode_earlier_problem, status.get("problems", ())))
@@ -44,14 +43,14 @@ def decode_problems(status: Mapping[str, Any]) -> list[Problem]:
     return problems
 
 
-def without_rejected_edits(status: Mapping[str, Any]) -> Mapping[str, Any]:
+def without_rejected_edits(status: Status) -> Status:
     """Return the status without the rejections of running pods that a problem already states."""
     stated: set[str] = set()
     for problem in decode_problems(status):
         if problem.kind is ProblemKind.MANIFESTS:
             stated.update(problem.pods)
 
-    def identify(pod: Mapping[str, Any]) -> tuple[str, str]:
+    def identify(pod: PodIdentity) -> tuple[str, str]:
         return pod["uid"], f"{pod['namespace']}/{pod['name']}"
 
     edited = {(uid, name) for uid, name in map(identify, status["pods"]) if name in stated}

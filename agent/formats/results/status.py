@@ -8,9 +8,17 @@ from typing import Any
 from agent.formats.results.allocations import block_objects, encode_core_types, encode_idle_cpus, encode_preferences
 from agent.formats.results.interference import encode_measurement
 from agent.formats.results.problems import decode_problems, encode_problem
+from agent.formats.status_types import (
+    NUMAEntry,
+    NUMAMemory,
+    OptionalPodFields,
+    PodEntry,
+    ReservationEntry,
+    SharingFields,
+    Status,
+)
 from agent.formats.workloads.resource_claims import encode_claimed_devices
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
-from agent.model.derived import without_key
 from agent.model.isolation import Isolation
 from agent.model.pod import MEMORY
 from agent.model.podresources import NO_DEVICES, NodeDevices
@@ -29,7 +37,6 @@ from agent.policy.admission.sharing import (
 from agent.policy.cgroups.intents import LoweredLimits
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.verification import (
-    ContainerVerdict,
     EnforcementStatus,
     NodeVerification,
     format_container_reasons,
@@ -71,7 +78,7 @@ def encode_status(
     devices: NodeDevices = NO_DEVICES,
     resize_hints: Mapping[str, str] | None = None,
     lowered_limits: LoweredLimits | None = None,
-) -> dict[str, Any]:
+) -> Status:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
     problems: the node's problems, one sentence each.
@@ -84,25 +91,26 @@ def encode_status(
     """
     late = late_starts or {}
     reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
-    shown: list[dict[str, Any]] = [
-        _add_enforcement_results(
-            _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
-        )
-        | {"reservation": _encode_reservation(record, reservations)}
-        | ({"claimedDevices": encode_claimed_devices(devices.claims[uid].devices)} if uid in devices.claims else {})
-        for uid, record in (state.pods.items() if pods else ())
-    ]
-    for entry in shown:
-        uid = entry["uid"]
-        if resize_hints and uid in resize_hints:
-            entry["resizeHint"] = resize_hints[uid]
-        if advice := describe_unpinned_memory(managers, state.pods[uid], state.grants):
-            entry["memoryNotPinned"] = advice
-        if not released and (split := describe_running_split(managers, state, state.pods[uid], devices)):
-            entry["splitInMemoryGroup"] = split
+    shown = []
+    for uid, record in state.pods.items() if pods else ():
+        optional = OptionalPodFields()
+        if uid in devices.claims:
+            optional["claimedDevices"] = encode_claimed_devices(devices.claims[uid].devices)
+        if advice := describe_unpinned_memory(managers, record, state.grants):
+            optional["memoryNotPinned"] = advice
+        if not released and (split := describe_running_split(managers, state, record, devices)):
+            optional["splitInMemoryGroup"] = split
         if lowered_limits and uid in lowered_limits:
             exclusive = state.grants.cpu.entries[uid]
-            entry["loweredQuotas"] = describe_lowered_limits(state.pods[uid].pod, exclusive, lowered_limits[uid])
+            optional["loweredQuotas"] = describe_lowered_limits(record.pod, exclusive, lowered_limits[uid])
+        entry = _encode_pod(
+            record, state, managers, misaligned.get(uid), late.get(uid, ()), verification, reservations, optional
+        )
+        if resize_hints and uid in resize_hints:
+            entry["resizeHint"] = resize_hints[uid]
+        if released:
+            _clear_pinning_fields(entry, managers.machine.topology.all)
+        shown.append(entry)
     counts = verification.count_by_outcome(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {
@@ -135,7 +143,7 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa_nodes(state, managers),
-        "pods": [_clear_pinning_fields(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        "pods": shown,
         # separate from `pods`, which clients compare to detect changes
         "interference": [
             {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_measurement(container, reading)}
@@ -165,8 +173,12 @@ def _encode_pod(
     managers: Managers,
     misalignment: PodProblem | None,
     late_started_containers: tuple[str, ...],
-) -> dict[str, Any]:
+    verification: NodeVerification,
+    reservations: Sequence[ResizeReservation],
+    optional: OptionalPodFields,
+) -> PodEntry:
     pod = record.pod
+    verdicts = verification.verdicts_for_pod(pod)
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
     shared = find_sharing_reasons(pod, managers, (record, state.grants))
     blocking = describe_blocking_pods(managers, state, record)
@@ -207,13 +219,20 @@ def _encode_pod(
                 "whyShared": str(shared.get(placed.container, "")),
                 **encode_core_types(managers.machine, placed.cpus, placed.isolation),
                 **encode_idle_cpus(managers.machine, state.grants, pod, placed.container),
+                "enforcement": str(verdicts[placed.container].outcome) if placed.container in verdicts else None,
+                "enforcementReason": verdicts[placed.container].reason if placed.container in verdicts else "",
             }
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],
+        # Ephemeral containers have no entries of their own, so their results appear only here.
+        "notApplied": format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED),
+        "unverified": "" if verification.disabled else format_container_reasons(verdicts, EnforcementStatus.UNKNOWN),
+        "reservation": _encode_reservation(record, reservations),
+        **optional,
     }
 
 
-def _encode_reservation(record: PodRecord, reservations: Sequence[ResizeReservation]) -> dict[str, Any] | None:
+def _encode_reservation(record: PodRecord, reservations: Sequence[ResizeReservation]) -> ReservationEntry | None:
     """Encode the free CPUs and memory that are kept for a pod's waiting resize; None if nothing is kept."""
     name = record.pod.namespaced_name
     found = next((each for each in reservations if each.pod == name), None) if waiting_target(record) else None
@@ -223,13 +242,13 @@ def _encode_reservation(record: PodRecord, reservations: Sequence[ResizeReservat
     return {"cpus": str(found.cpus), "memory": block_objects(blocks)}
 
 
-def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
+def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> SharingFields:
     """Return the status fields that explain why a pod has no exclusive CPUs.
 
     `notPinned` is set if recreating the pod would give it exclusive CPUs. `whyShared` is set if the pod appears to
     request exclusive CPUs but does not qualify for them. Reasons that appear elsewhere in the status are omitted.
     """
-    pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
+    pod, fields = record.pod, SharingFields(notPinned="", whyShared="")
     if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:
         return fields
     if earlier := [each for each in reasons.values() if each.cause is SharedPoolCause.ADMITTED_EARLIER]:
@@ -240,45 +259,17 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
     return {**fields, "whyShared": str(reason)}
 
 
-def _add_enforcement_results(
-    pod_entry: Mapping[str, Any], record: PodRecord, verification: NodeVerification
-) -> dict[str, Any]:
-    """Return a pod's status entry plus fields that report whether its allocation is applied to its cgroups.
-
-    Ephemeral containers have no entries of their own, so their results appear only in the pod-level fields.
-    """
-    verdicts = verification.verdicts_for_pod(record.pod)
-
-    def encode_enforcement_fields(verdict: ContainerVerdict | None) -> dict[str, str | None]:
-        return {
-            "enforcement": str(verdict.outcome) if verdict else None,
-            "enforcementReason": verdict.reason if verdict else "",
-        }
-
-    return {
-        **pod_entry,
-        "notApplied": format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED),
-        "unverified": "" if verification.disabled else format_container_reasons(verdicts, EnforcementStatus.UNKNOWN),
-        "containers": [
-            {**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod_entry["containers"]
-        ],
-    }
+def _clear_pinning_fields(pod: PodEntry, online_cpus: CPUSet) -> None:
+    """Clear the CPU and memory pinning in a pod's status entry. Used when all pods on the node are unpinned."""
+    pod.update({"cpus": None, "memory": [], "canExceedLimit": ""})
+    pod["notPinned"] = pod["notPinned"] or "the node is released; `pinfold pause --off` pins the pod again"
+    pod.pop("coreTypes", None)
+    for container in pod["containers"]:
+        container.update({"isolation": str(Isolation.HOST), "cpus": str(online_cpus), "memory": []})
+        container.pop("coreTypes", None)
 
 
-def _clear_pinning_fields(pod_entry: Mapping[str, Any], online_cpus: CPUSet) -> dict[str, Any]:
-    """Return a pod's status entry with its CPU and memory pinning cleared. Used when all pods on the node are unpinned."""
-    anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online_cpus), "memory": []}
-    return {
-        **without_key(pod_entry, "coreTypes"),
-        "cpus": None,
-        "memory": [],
-        "canExceedLimit": "",
-        "notPinned": pod_entry["notPinned"] or "the node is released; `pinfold pause --off` pins the pod again",
-        "containers": [{**without_key(container, "coreTypes"), **anywhere} for container in pod_entry["containers"]],
-    }
-
-
-def _encode_numa_nodes(state: State, managers: Managers) -> list[dict[str, Any]]:
+def _encode_numa_nodes(state: State, managers: Managers) -> list[NUMAEntry]:
     """Encode the allocations on each NUMA node, including memory-only nodes.
 
     The `held` field lists exclusive allocations in admission order. A memory block that spans NUMA nodes is listed in
@@ -309,7 +300,7 @@ def _encode_numa_nodes(state: State, managers: Managers) -> list[dict[str, Any]]
     ]
 
 
-def _encode_numa_memory(state: State, node: int, blocks: Sequence[tuple[str, Blocks]]) -> list[dict[str, Any]]:
+def _encode_numa_memory(state: State, node: int, blocks: Sequence[tuple[str, Blocks]]) -> list[NUMAMemory]:
     tables = state.grants.memory.machine.get(node)
     held: dict[str, dict[tuple[str, NodeMask], int]] = {}  # resource -> (pod, nodes of the block) -> bytes
     for name, own in blocks:
@@ -350,7 +341,7 @@ def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -
         yield "nothing to repair"
 
 
-def select_problems(status: Mapping[str, Any], kind: ProblemKind, pod: str = "") -> list[str]:
+def select_problems(status: Status, kind: ProblemKind, pod: str = "") -> list[str]:
     """Return the messages of a status's problems of one kind.
 
     pod: the "namespace/name" of a pod that the problems must affect.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.formats.status_types import NUMAEntry, RejectedPodEntry, Status
 from agent.model.cpuset import node_ids
 from agent.model.isolation import Isolation
 from agent.model.occupancy import Occupancy
@@ -27,11 +28,8 @@ def position_message(state: State | Occupancy) -> v1.Position:
     return v1.Position(epoch=str(state.epoch), generation=state.generation)
 
 
-def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: str) -> v1.NodeState:
-    """Return the gRPC NodeState message, without the node's pods.
-
-    status: the output of `agent.formats.results.status.encode_status`.
-    """
+def node_message(status: Status, name: str, boot_id: str, version: str) -> v1.NodeState:
+    """Return the gRPC NodeState message, without the node's pods."""
     policy = status["policy"]
     return v1.NodeState(
         name=name,
@@ -40,7 +38,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
         ready=status["ready"],
         paused=status["paused"],
         problems=status["problems"],
-        problem_details=status["problemDetails"],
+        problem_details=[v1.ProblemDetails(**each) for each in status["problemDetails"]],
         policy=v1.Policy(
             cpu_manager_policy=policy["cpuManagerPolicy"],
             memory_manager_policy=policy["memoryManagerPolicy"],
@@ -51,16 +49,25 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
         reserved_cpus=status["cpus"]["reserved"],
         shared_cpus=status["cpus"]["shared"],
         numa=[_encode_numa_node(node) for node in status["numa"]],
-        refused=[
-            v1.Refusal(**{key: each[key] for key in ("uid", "namespace", "name", "reason", "message", "hint", "asked")})
-            for each in status["refused"]
-        ],
+        refused=map(_encode_refusal, status["refused"]),
         drift=status["drift"],
         not_enforced=status["notEnforced"],
     )
 
 
-def _encode_numa_node(node: Mapping[str, Any]) -> v1.NUMANode:
+def _encode_refusal(pod: RejectedPodEntry) -> v1.Refusal:
+    return v1.Refusal(
+        uid=pod["uid"],
+        namespace=pod["namespace"],
+        name=pod["name"],
+        reason=pod["reason"],
+        message=pod["message"],
+        hint=pod["hint"],
+        asked=pod["asked"],
+    )
+
+
+def _encode_numa_node(node: NUMAEntry) -> v1.NUMANode:
     return v1.NUMANode(
         node=node["node"],
         cpus=node["cpus"],

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 from agent.formats.parsing.fields import Field
+from agent.formats.status_types import EvictionEntry, SavedUnitEntry
 from agent.model.eviction import CANCEL_REASON, Eviction, EvictionPhase, SavedUnit
 
 # The file keeps schema 1 for a rollback: it lists each client among `idleUnits`, behind a prefix that no unit name can have.
 _CLIENT_PREFIXES = {False: "client", True: "enabled client"}
 
 
-def encode_eviction(eviction: Eviction) -> dict[str, Any]:
+def encode_eviction(eviction: Eviction) -> EvictionEntry:
     """Encode an eviction."""
     return {
         "pod": eviction.pod,
@@ -38,7 +39,7 @@ def encode_eviction(eviction: Eviction) -> dict[str, Any]:
 
 def encode_stored_eviction(eviction: Eviction) -> dict[str, Any]:
     """Encode an eviction for the file."""
-    encoded = encode_eviction(eviction)
+    encoded: dict[str, Any] = dict(encode_eviction(eviction))
     del encoded["clients"]
     encoded["idleUnits"] += [f"{_CLIENT_PREFIXES[client.was_enabled]} {client.name}" for client in eviction.clients]
     return encoded
@@ -68,7 +69,7 @@ def decode_eviction(field: Field) -> Eviction:
     )
 
 
-def describe_pending_starts(eviction: Mapping[str, Any]) -> Iterator[str]:
+def describe_pending_starts(eviction: EvictionEntry) -> Iterator[str]:
     """Say which units an encoded eviction will start, and how to cancel that."""
     units = eviction.get("units", ())  # older agents do not send this field
     pending = [unit for unit in units if not unit["cancelled"]]
@@ -85,7 +86,7 @@ def describe_pending_starts(eviction: Mapping[str, Any]) -> Iterator[str]:
         yield f"not started, because {CANCEL_REASON}: {', '.join(cancelled)}"
 
 
-def _encode_unit(unit: SavedUnit) -> dict[str, Any]:
+def _encode_unit(unit: SavedUnit) -> SavedUnitEntry:
     return {"name": unit.name, "wasEnabled": unit.was_enabled, "cancelled": unit.is_cancelled}
 
 

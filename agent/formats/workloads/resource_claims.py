@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from agent.formats.parsing.fields import Field
+from agent.formats.status_types import ClaimedDeviceEntry
 from agent.model.resource_claims import (
     AllocatedDevice,
     ClaimedDevice,
@@ -112,7 +112,7 @@ def _list_values(attributes: Field, names: tuple[str, ...]) -> list[object]:
     return values
 
 
-def encode_claimed_devices(devices: Iterable[ClaimedDevice]) -> list[dict[str, Any]]:
+def encode_claimed_devices(devices: Iterable[ClaimedDevice]) -> list[ClaimedDeviceEntry]:
     """Encode a pod's devices for the status and the decision log."""
     return [
         {"driver": device.driver, "name": device.name, "numa": device.numa_node, "containers": list(device.containers)}
@@ -120,7 +120,7 @@ def encode_claimed_devices(devices: Iterable[ClaimedDevice]) -> list[dict[str, A
     ]
 
 
-def describe_claimed_devices(encoded: Iterable[Mapping[str, Any]]) -> str:
+def describe_claimed_devices(encoded: Iterable[ClaimedDeviceEntry]) -> str:
     """Describe the output of `encode_claimed_devices`, as in "gpu.example.com/gpu-0 on NUMA node 1"."""
     texts = []
     for device in encoded:

@@ -20,7 +20,7 @@ from agent.node.cgroups.hugetlb import read_hugepage_usage
 from agent.node.cgroups.usage import read_oom_events, read_resident_memory
 from agent.node.machine.numa import read_available_memory
 from agent.node.state.mode import Mode
-from agent.policy.memorymanager.overflow import Overflow, Owner
+from agent.policy.memorymanager.overflow import Overflow, Owner, is_released_early
 from agent.policy.memorymanager.shortage import (
     Available,
     ByNode,
@@ -136,7 +136,8 @@ class MemoryWatch(Feature):
                 yield reading.describe_oom_kills()
         by_cause: dict[Overflow, list[str]] = {}
         for (uid, _), overflow in self._list_overflows(snapshot).items():
-            by_cause.setdefault(overflow, []).append(uid)
+            if uid in state.pods and not is_released_early(state.grants.memory, state.pods[uid]):
+                by_cause.setdefault(overflow, []).append(uid)
         for overflow, uids in by_cause.items():
             if names := list_pod_names(state, uids):
                 finding, remedy = describe_overflow(state, overflow)

@@ -30,7 +30,7 @@ from agent.policy.marks import awaits_replacement
 from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.reconcile.beside_kubelet import is_static_pod
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.edits import describe_termination, keep_running
@@ -365,8 +365,30 @@ class InputCollector:
             alive=self._find_running_containers(listed, in_scope, scope.wanted),
             fresh_uids=[str(uuid.uuid4()) for desired in scope.wanted if not desired.pod.uid],
             hugepages=self._read_free_hugepages(in_scope, scope.wanted),
-            deleted=tuple(sorted(uid for uid in listed.deleted & self._terminating if holds(state.grants, uid))),
+            deleted=self._list_deleted_pods(listed, state),
         )
+
+    def _list_deleted_pods(self, listed: MergedPods, state: State) -> tuple[str, ...]:
+        """Return the UIDs of the deleted pods that still have an allocation or a name that another pod may need.
+
+        A restarted agent has not seen the deletion. A pod that was terminating is deleted if the API server no longer lists it.
+        """
+        if not self._terminating:
+            return ()
+        is_watching = any(source_traits(name).is_watch for name in listed.names - listed.unreachable)
+        listed_names = {each.pod.uid: each.pod.namespaced_name for each in listed.wanted}
+        deleted = []
+        for uid in sorted(self._terminating):
+            is_deleted = uid in listed.deleted
+            is_in_the_way = holds(state.grants, uid)
+            if (record := state.pods.get(uid)) is not None:
+                is_from_api_server = admitted_by_kubelet(record.source) and not is_static_pod(record.pod)
+                was_terminating = record.phase is PodPhase.TERMINATING and uid not in listed_names
+                is_deleted |= is_watching and is_from_api_server and was_terminating
+                is_in_the_way |= is_deleted and record.pod.namespaced_name in listed_names.values()
+            if is_deleted and is_in_the_way:
+                deleted.append(uid)
+        return tuple(deleted)
 
     def refresh_sources(self) -> None:
         """Make every pod source that uses polling fetch its pods now, and request the devices that pods wait for."""

@@ -33,6 +33,7 @@ from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.memorymanager.overflow import is_released_early
 from agent.policy.memorymanager.tables import blocks_by_owner
 from agent.policy.memorymanager.widened import MEMORY_NOT_CONFINED
 from agent.policy.pod_sources import KUBELET_SOURCES
@@ -43,6 +44,7 @@ from agent.policy.topologymanager.options import TopologyScope
 # The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
 _SIDECAR_SIZE = {CPU: Quantity.parse("100m"), MEMORY: Quantity.parse("256Mi")}  # assumed if a container states none
+_RELEASED_EARLY = "the pod was deleted, and its allocation was released for another pod"
 _ADMITTED_EARLIER = "the pod was admitted under an earlier configuration of the node"
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
@@ -424,6 +426,8 @@ def _reasons_for_running_pod(
             yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if needs_restart else reason
         elif mark is not None and mark.reason != MEMORY_NOT_CONFINED:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
+        elif is_released_early(grants.memory, record):
+            yield name, SharingReason(SharedPoolCause.NO_ROOM, _RELEASED_EARLY)
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
             yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, _RECREATE)
 
@@ -434,7 +438,7 @@ def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Gran
     if managers.memory is None or managers.machine.nodes_with_memory.bit_count() < 2:
         return ""
     has_other_reason = record.phase is PodPhase.TERMINAL or record.unplaced or record.degraded
-    if has_other_reason or blocks_by_owner(grants.memory, pod.uid):
+    if has_other_reason or blocks_by_owner(grants.memory, pod.uid) or is_released_early(grants.memory, record):
         return ""
     asked = exclusive_requests_in_scope(managers, pod)
     lasting = [container.name for container in pod.containers if container.kind is not ContainerKind.INIT]

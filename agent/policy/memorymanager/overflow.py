@@ -5,6 +5,7 @@ that was granted more than it is allocated therefore gets all nodes.
 
 The kernel takes pages from the node on which a thread happens to run. So the whole limit of a Guaranteed container that is not
 confined counts against every NUMA node. The containers on a node that cannot hold that get all nodes too, and count likewise.
+A pod that was deleted by force and has given up its allocation is not confined, and counts until it has stopped.
 """
 
 from __future__ import annotations
@@ -45,6 +46,15 @@ def blocks_of(memory: MemoryState, owner: Owner) -> Blocks | None:
     """Return an allocation. It is empty if a repair has removed its blocks, and None if the memory is not pinned."""
     uid, name = owner
     return memory.entries.get(uid, {}).get(name) if name else memory.pod_entries.get(uid)
+
+
+def is_released_early(memory: MemoryState, record: PodRecord) -> bool:
+    """Return whether a pod that is being deleted has already given up its pinned memory."""
+    return (
+        record.phase is PodPhase.TERMINATING
+        and bool(record.first.memory)
+        and not blocks_by_owner(memory, record.pod.uid)
+    )
 
 
 def find_missing_bytes(memory: MemoryState, pod: Pod) -> dict[str, dict[str, int]]:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from agent.model.plurals import format_numa_nodes, join_names
 from agent.model.pod import ContainerKind
 from agent.model.state import PodProblem, PodRecord, State
-from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner
+from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner, is_released_early
 
 MEMORY_NOT_CONFINED = "MemoryNotConfined"
 _MAX_NAMED_PODS = 5
@@ -35,11 +35,24 @@ def describe_overflow(state: State, overflow: Overflow) -> tuple[str, str]:
         return f"{finding} less is allocated than was granted", remedy
     if not (names := list_pod_names(state, overflow.causes)):
         return f"{finding} the allocated nodes are overcommitted", remedy
-    causes = format_pods(names)
-    return (
-        f"{finding} {format_numa_nodes(overflow.nodes)} could run out of memory because of {causes}",
-        f"pin all the memory of {causes}, or shrink or delete {'them' if len(names) > 1 else 'it'}",
-    )
+    finding = f"{finding} {format_numa_nodes(overflow.nodes)} could run out of memory because of {format_pods(names)}"
+    return finding, _advise_on_causes(state, overflow.causes)
+
+
+def _advise_on_causes(state: State, uids: Iterable[str]) -> str:
+    deleted, others = [], []
+    for uid in uids:
+        if uid in state.pods and is_released_early(state.grants.memory, state.pods[uid]):
+            deleted.append(uid)
+        else:
+            others.append(uid)
+    remedies = []
+    if names := list_pod_names(state, others):
+        them = "them" if len(names) > 1 else "it"
+        remedies.append(f"pin all the memory of {format_pods(names)}, or shrink or delete {them}")
+    if names := list_pod_names(state, deleted):
+        remedies.append(f"wait for the processes of the deleted {format_pods(names)} to exit, or kill them")
+    return "; ".join(remedies)
 
 
 def find_widened_pods(state: State, overflows: Mapping[Owner, Overflow]) -> dict[str, PodProblem]:

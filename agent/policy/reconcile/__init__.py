@@ -25,6 +25,7 @@ Rules and their sources:
 * A terminated pod's CPUs are released immediately, without waiting for another event (kubernetes/kubernetes#107074).
 * A `pinfold pin` pod whose unit is deleted or masked is released only if that makes room for a waiting pod.
 * So is a pod that was deleted by force and still runs. The kubelet gives its CPUs to the next pod at once.
+  Its pages stay, so with pinned memory on several NUMA nodes it keeps a record until it has stopped.
 * A kubelet's admission is final (beside_kubelet.py). A pod whose allocation does not fit runs in the shared pool,
   `unplaced`, and is retried.
 * A running manifest pod gets a new size only in `start_resize`, so that its limits are checked against its usage.

@@ -12,10 +12,11 @@ from dataclasses import replace
 from functools import cache, partial
 from operator import methodcaller
 
-from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.model.state import FirstGrant, PodPhase, PodRecord, Resize, ResizeState, State
 from agent.policy.grants import container_started, init_containers_ended
 from agent.policy.managers import Managers
 from agent.policy.marks import awaits_replacement
+from agent.policy.memorymanager.overflow import list_unpinned
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile import resize_events, steps
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -37,6 +38,8 @@ from agent.policy.reconcile.suspension import SuspendedHandler, contain_errors
 from agent.policy.repair.plan import DEFAULT_TOLERANCE_BYTES
 from agent.policy.repair.replacement import fewest_to_release
 from agent.policy.resize.state import Actuation, in_progress, settled
+
+_MAX_NAME_PREFIX = 236  # with its suffix, the name of a deleted pod has at most Kubernetes' 253 characters
 
 
 def decide(
@@ -68,7 +71,9 @@ def decide(
         run = Reconciliation(managers, node, state, inputs, state, requests, tolerance_bytes=tolerance_bytes)
         run.handlers = [copy(handler) for handler in handlers]
         run.rejected = refused
-        return _run_steps(run, retry=retry or bool(released))
+        plan = _run_steps(run, retry=retry or bool(released))
+        running = {uid for uid, _ in seen.alive - inputs.alive} if released else set()
+        return _keep_counting_memory(plan, [state.pods[uid] for uid in sorted(running) if uid in state.pods])
 
     def make_plan(handlers: Handlers) -> Plan:
         if seen.abandoned or seen.deleted:
@@ -163,6 +168,34 @@ def _without_pods(seen: Observation, uids: Sequence[str]) -> Observation:
     wanted = [desired for desired in seen.wanted if desired.pod.uid not in uids]
     stopped = {(uid, container) for uid, container in seen.alive if uid in uids and uid in seen.deleted}
     return replace(seen, wanted=wanted, alive=seen.alive - stopped)
+
+
+def _keep_counting_memory(plan: Plan, released: Sequence[PodRecord]) -> Plan:
+    """Return the plan with a record, but no allocation, for each released pod whose pages can still fill a NUMA node.
+
+    CPUs can be taken from a running pod, but pages cannot. `find_overflows` counts the limits of such a record until the pod has
+    stopped, also after a restart of the agent. The record gets another name, which a StatefulSet's next pod does not have.
+
+    released: the previous records of the pods that were deleted by force and still run.
+    """
+    memory = plan.state.grants.memory
+    kept = {}
+    for record in released:
+        pod = record.pod
+        has_never_started = record.unplaced is not None and record.phase is PodPhase.ADMITTED
+        if len(memory.machine) < 2 or has_never_started or not list_unpinned(memory, pod):
+            continue
+        kept[pod.uid] = PodRecord(
+            replace(pod, name=f"{pod.name[:_MAX_NAME_PREFIX]}.deleted-{pod.uid[:8]}"),
+            PodPhase.TERMINATING,
+            record.admitted_seconds,
+            record.source,
+            first=FirstGrant(memory={container.name: () for container in pod.containers}),  # so it gets all NUMA nodes
+            resize=Resize(ResizeState.IN_PROGRESS, actual=record.resize.actual) if record.resize.actual else Resize(),
+        )
+    if not kept:
+        return plan
+    return replace(plan, state=replace(plan.state, pods={**plan.state.pods, **kept}))
 
 
 def start_container(state: State, uid: str, container: str, managers: Managers | None = None) -> State:

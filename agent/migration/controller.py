@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -48,7 +48,7 @@ from agent.node.state.store import NAME, StateStore
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from agent.policy.repair.apply import plan_safe_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient, ControlSocketError
-from agent.setup.kubelet.devices import migration_warnings
+from agent.setup.kubelet.devices import kubelet_topology, migration_warnings
 from agent.setup.kubelet.policy import detect_kubelet_policy
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
@@ -96,6 +96,8 @@ class MigrationController:
         self._report = report
         self._node_info: NodeInfo | None = None
         self._command_line: KubeletCommandLine | None = None  # from the last poll that found the kubelet running
+        self._topology_policy = ""  # of the last kubelet process that has run with its configured policies
+        self._policy_origin: KubeletCommandLine | None = None  # that process, while it runs
         self._next_check = -inf
         self._file_versions: list[tuple[int, int]] = []
         self._is_ready = False
@@ -108,6 +110,8 @@ class MigrationController:
         """
         try:
             kubelet = locate_kubelet(self._config, previous_command_line=self._command_line)
+            self._remember_topology_policy(kubelet)
+            kubelet = replace(kubelet, last_topology_policy=self._topology_policy)
             if not kubelet.is_running:
                 self._import_or_export_state(kubelet, *_read_kubelet_policies(kubelet))
             elif kubelet.start != self._command_line or self._clock() >= self._next_check:
@@ -120,6 +124,19 @@ class MigrationController:
             self._is_ready, self._next_check = False, min(self._next_check, self._clock() + _RETRY_SECONDS)
             self._log_if_changed(logging.ERROR, f"cannot migrate: {error}", getattr(error, "hint", ""))
         return self._is_ready
+
+    def _remember_topology_policy(self, kubelet: Kubelet) -> None:
+        """Read the policy once for each process, because the config file changes before the kubelet restarts.
+
+        A kubelet whose checkpoints have other policies than its config has not read that config, or is about to exit.
+        """
+        if not kubelet.is_running:
+            self._policy_origin = None
+        elif kubelet.start != self._policy_origin:
+            with suppress(MigrationError):  # the readiness check reports it
+                checkpoint_policies, configured_policies = _read_kubelet_policies(kubelet)
+                if checkpoint_policies == configured_policies:
+                    self._topology_policy, self._policy_origin = kubelet_topology(kubelet)[0], kubelet.start
 
     def _read_file_versions(self, kubelet: Kubelet) -> list[tuple[int, int]]:
         """Return a value that changes whenever the agent or the kubelet saves a change of the pods."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from math import ceil
 from typing import Any
@@ -53,6 +53,8 @@ class RunningNode:
     pods: Sequence[PodRecord]  # those that the kubelet admits, oldest first, with the sizes that it has allocated
     devices: AssignedDevices | None = None  # None if they are unknown
     has_narrow_devices: bool = False  # whether a strict policy has chosen them, and so on the fewest NUMA nodes
+    # the node's devices by resource, if `has_narrow_devices` is only assumed and must be checked against them
+    device_counts: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,10 +213,22 @@ def _has_preferred_hint(kubelet: StartingKubelet, grants: Grants, pod: Pod, cont
         return True
     if managers.topology.name is TopologyPolicyName.SINGLE_NUMA_NODE or any(hint != nodes for hint in memory_hints):
         return False
-    each_node = {1 << node for node in node_ids(nodes)}
-    if not all(kubelet.node.has_narrow_devices and set(own) == each_node for own in devices.values()):
+    if not all(_is_preferred_for_devices(kubelet.node, nodes, resource, own) for resource, own in devices.items()):
         return False
     return managers.cpu is None or not count or _is_preferred_for_cpus(managers.cpu, nodes, count)
+
+
+def _is_preferred_for_devices(node: RunningNode, nodes: NodeMask, resource: str, masks: Sequence[NodeMask]) -> bool:
+    """Return whether these devices are on all of several NUMA nodes, and an empty machine needs as many for them.
+
+    The kubelet's checkpoint does not say where the free devices are. However they are distributed, the NUMA nodes with the most
+    devices have at least as many as with an even distribution.
+    """
+    if not node.has_narrow_devices or set(masks) != {1 << numa for numa in node_ids(nodes)}:
+        return False
+    fewer_nodes = nodes.bit_count() - 1
+    per_node, remainder = divmod(node.device_counts.get(resource, 0), len(node.machine.numa_nodes))
+    return len(masks) > fewer_nodes * per_node + min(fewer_nodes, remainder)
 
 
 def _find_hinting_blocks(kubelet: StartingKubelet, grants: Grants, pod: Pod, container: Container) -> Blocks:

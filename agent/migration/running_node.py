@@ -16,7 +16,12 @@ from agent.config.schema import Config
 from agent.daemon.decide.rules import read_machine
 from agent.errors import AgentError
 from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation
-from agent.formats.stored.kubelet_files.device_manager import DEVICE_FILE, AssignedDevices, read_assigned_devices
+from agent.formats.stored.kubelet_files.device_manager import (
+    DEVICE_FILE,
+    AssignedDevices,
+    count_registered_devices,
+    read_assigned_devices,
+)
 from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE, read_files, with_allocated_resources
 from agent.migration.readmission import RunningNode
 from agent.model.pod import CPU, Container, Pod, PodStatus, QOSClass, ResourceRequirements
@@ -40,22 +45,28 @@ def read_running_node(config: Config, state: State, kubelet: Kubelet, version: s
     with suppress(AgentError):  # a kubelet before 1.33 has no such file
         allocated = read_files({ALLOCATED_FILE: read_state_file(kubelet.directory / ALLOCATED_FILE)}).allocated
     alive = list_pods_with_cgroups(config, state) if allocated else ()
+    devices, registered = _read_devices(config, kubelet)
+    # The configured policy may be the new one. If no other is known, it is trusted unless the number of devices disproves it.
+    device_policy = kubelet.last_topology_policy or kubelet_topology(kubelet)[0]
     return RunningNode(
         state,
         read_machine(config),
         parse_minor_version(version) or 0,
         list_running_pods(state, allocated, alive),
-        _read_devices(config, kubelet),
-        has_narrow_devices=kubelet_topology(kubelet)[0] == "restricted",
+        devices,
+        has_narrow_devices=device_policy == "restricted",
+        device_counts={} if kubelet.last_topology_policy else registered,
     )
 
 
-def _read_devices(config: Config, kubelet: Kubelet) -> AssignedDevices | None:
+def _read_devices(config: Config, kubelet: Kubelet) -> tuple[AssignedDevices | None, Mapping[str, int]]:
+    """Return the devices of the pods, or None if they are unknown, and the node's number of devices by resource."""
     root = kubelet.start.root if kubelet.start is not None else Path(config.node.root)
     for directory in (root / _DEFAULT_ROOT, kubelet.directory):
         with suppress(AgentError):
-            return read_assigned_devices(read_state_file(directory / DEVICE_FILE))
-    return None
+            data = read_state_file(directory / DEVICE_FILE)
+            return read_assigned_devices(data), count_registered_devices(data)
+    return None, {}
 
 
 def list_running_pods(state: State, allocated: Mapping[str, PodAllocation], alive: Collection[str]) -> list[PodRecord]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from itertools import count
 
@@ -10,6 +11,7 @@ import pytest
 from agent.config.schema import Config
 from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation, write_allocated_pods
 from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
+from agent.formats.stored.kubelet_files.device_manager import DEVICE_FILE
 from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE, CPU_FILE, read_files
 from agent.kube.access import AccessError
 from agent.migration.controller import MigrationController, NodeInfo
@@ -219,6 +221,47 @@ def test_nothing_is_exported_to_a_kubelet_that_would_terminate_a_pod(tmp_path, l
     assert "add {topologyManagerPolicy: best-effort} to the kubelet config" in logged()
     node.restart(STRICT | {"topologyManagerPolicy": "best-effort"})
     assert read_files({CPU_FILE: node.state.read_bytes()}).grants.cpu == HELD
+
+
+RESTRICTED = {"topologyManagerPolicy": "restricted"}
+GPU = "example.com/gpu"
+
+
+def run_pod_with_gpus(folder, kubelet, gpus, gpus_per_node):
+    """Return a node under pinfold whose pod has CPUs and this many GPUs on each of the two NUMA nodes."""
+    node = Node(folder, STATIC | RESTRICTED, **RESTRICTED)
+    held = CPUState(CPUSet.parse("0,6-7"), {"uid-db": {"main": CPUSet.parse("1-5")}})
+    node.state.write_bytes(write_cpu_checkpoint("static", held, CPUVersion.V2))
+    node.restart(kubelet)
+    devices = {numa: [f"gpu{numa}-{index}" for index in range(gpus_per_node)] for numa in "01"}
+    assigned = {numa: ids[:count] for (numa, ids), count in zip(devices.items(), gpus, strict=True)}
+    entry = {"PodUID": "uid-db", "ContainerName": "main", "ResourceName": GPU, "DeviceIDs": assigned}
+    checkpoint = {"PodDeviceEntries": [entry], "RegisteredDevices": {GPU: devices["0"] + devices["1"]}}
+    node.put(f"/var/lib/kubelet/{DEVICE_FILE}", json.dumps({"Data": checkpoint}))
+    return node
+
+
+@pytest.mark.parametrize(("before", "policy"), [({}, "none"), (RESTRICTED, "static")])
+def test_new_topology_policy_is_checked_against_the_one_that_chose_the_devices(tmp_path, logged, before, policy):
+    node = run_pod_with_gpus(tmp_path, before, (4, 2), 4)
+    node.migration.poll()
+    node.put(CONFIG, document(RESTRICTED))  # the running kubelet has not read this
+    node.restart(STATIC | RESTRICTED)
+    assert (node.policy, "would terminate uid-db" in logged()) == (policy, policy == "none")
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize(
+    ("gpus", "gpus_per_node", "policy"),
+    [((1, 1), 4, "none"), ((4, 1), 4, "static"), ((2, 2), 4, "none"), ((1, 1), 1, "static")],
+)
+def test_unknown_topology_policy_blocks_only_a_pod_whose_devices_fit_fewer_nodes(tmp_path, gpus, gpus_per_node, policy):
+    node = run_pod_with_gpus(tmp_path, {}, gpus, gpus_per_node)
+    node.stop()
+    node.put(CONFIG, document(STATIC | RESTRICTED))
+    node.unit("kubelet", f"/usr/bin/kubelet --config {CONFIG}")
+    MigrationController(Config.model_validate(node.config), lambda: node.facts).poll()
+    assert node.policy == policy
 
 
 def test_log_names_the_flag_that_overrides_a_rollback_setting(tmp_path, logged):

@@ -37,6 +37,8 @@ class Kubelet:
     problem: str = ""  # why the settings cannot be found on disk
     socket: str = ""  # a container runtime socket found at a well-known path
     served_policies: tuple[tuple[str, str], ...] = ()  # (key, policy), inferred from its PodResources API
+    # the topologyManagerPolicy with which it last ran, if the caller has watched it; its files may already have another
+    last_topology_policy: str = ""
 
     @property
     def is_running(self) -> bool:

@@ -58,7 +58,8 @@ def test_pages_of_a_deleted_pod_count_until_it_has_stopped(node):
         assert (node.manager.state.pods["new"].unplaced, mems(node, old, other, new)) == (None, ["0-1"] * 3)
         status = node.status()
         assert "wait for the processes of the deleted pod default/old.deleted-old to exit" in str(status["pods"])
-        assert "recreate" not in str(status) and "checkpoint repair" not in str(status)
+        assert "recreate" not in str(status)
+        assert "checkpoint repair" not in str(status)
         assert [record.pod.uid for record in list_running_pods(node.manager.state, {}, ())] == ["other", "new"]
         node.stop(old)
         assert (node.names(), mems(node, new, other)) == (["new", "other"], ["0", "1"])

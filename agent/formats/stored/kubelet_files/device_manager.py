@@ -35,3 +35,12 @@ def read_assigned_devices(data: bytes) -> AssignedDevices:
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
         raise CheckpointError(f"{DEVICE_FILE} has an unknown format") from error
     return assigned
+
+
+def count_registered_devices(data: bytes) -> Mapping[str, int]:
+    """Return the number of healthy devices by resource. Raises CheckpointError."""
+    try:
+        registered = json.loads(data)["Data"].get("RegisteredDevices") or {}
+        return {resource: len(devices or ()) for resource, devices in registered.items()}
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
+        raise CheckpointError(f"{DEVICE_FILE} has an unknown format") from error

@@ -151,6 +151,7 @@ class PodStatus:
     # reason, message: set if the pod was rejected or evicted
     reason: str = ""
     message: str = ""
+    observed_generation: int = 0  # the latest spec generation that the kubelet has seen; 0 if not set
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ _CHECKED: Mapping[str, _Selection] = {
             **dict.fromkeys(("containers", "initContainers"), _CONTAINER),
         },
         "status": {
-            **_keys("phase", "allocatedResources", "resources"),
+            **_keys("phase", "allocatedResources", "resources", "observedGeneration"),
             "conditions": _keys("type", "status", "reason", "observedGeneration"),
             **dict.fromkeys(("containerStatuses", "initContainerStatuses"), _CONTAINER_STATUS),
         },

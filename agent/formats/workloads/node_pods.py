@@ -92,7 +92,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         resize=_decode_resize(pod, allocated),
         phase=pod.status.phase,
         unconfirmed=_containers_without_allocated_resources(pod)
-        if _find_active_condition(pod, RESIZE_PENDING) or _is_status_outdated(obj, pod)
+        if _find_active_condition(pod, RESIZE_PENDING) or _is_status_outdated(pod)
         else (),
         restartable=restartable,
         running_containers=tuple(
@@ -188,11 +188,9 @@ def _find_restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
     )
 
 
-def _is_status_outdated(obj: JSONObject, pod: Pod) -> bool:
+def _is_status_outdated(pod: Pod) -> bool:
     """Return whether the pod's status is stale: `observedGeneration` is behind `generation`."""
-    status = obj.get("status")
-    observed = status.get("observedGeneration") if isinstance(status, dict) else None
-    return isinstance(observed, int) and 0 < observed < pod.generation
+    return 0 < pod.status.observed_generation < pod.generation
 
 
 def _containers_without_allocated_resources(pod: Pod) -> tuple[str, ...]:

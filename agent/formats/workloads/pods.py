@@ -143,6 +143,7 @@ def _classify_init_container(container: Field) -> ContainerKind:
 def _decode_status(status: Field) -> PodStatus:
     if not status.present:
         return PodStatus()
+    generation = status.get("observedGeneration").value  # only advisory, so an invalid one counts as absent
     return PodStatus(
         phase=status.get("phase").text(),
         qos_class=status.get("qosClass").text(),
@@ -161,6 +162,7 @@ def _decode_status(status: Field) -> PodStatus:
         resources=_decode_status_resources(status.get("resources")),
         reason=status.get("reason").text(),
         message=status.get("message").text(),
+        observed_generation=max(generation, 0) if type(generation) is int else 0,
     )
 
 
@@ -323,6 +325,7 @@ def _encode_status(status: PodStatus) -> dict[str, object]:
         },
         reason=status.reason,
         message=status.message,
+        observedGeneration=status.observed_generation,
     )
     if status.allocated_resources is not None:
         encoded["allocatedResources"] = encode_resources(status.allocated_resources)

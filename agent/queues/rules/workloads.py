@@ -129,9 +129,10 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
         statuses,
         pod.status.allocated_resources,
         pod.status.resources,
+        observed_generation=pod.status.observed_generation,
     )
     if not statuses and status.allocated_resources is None and status.resources is None:
-        status = deduplicate(status, (status.phase, conditions))
+        status = deduplicate(status, (status.phase, conditions, status.observed_generation))
     labels, annotations = filter_queue_labels(pod.labels, kept_labels), filter_queue_annotations(pod.annotations)
     return replace(
         pod,

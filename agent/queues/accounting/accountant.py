@@ -253,6 +253,7 @@ class Accountant:
         """
         observed = self.observed
         left = {uid: place for uid in changes if (place := observed.place(uid)) is not None}
+        earlier_charges = {uid: observed.charges[uid] for uid in changes if uid in observed.charges}
         observed.take(changes)
         again = set(observed.pods) if changed_groups is None else observed.concerned(changed_groups, changed_nodes)
         charging = self.charging
@@ -278,6 +279,7 @@ class Accountant:
                 self.groups[uid] = charge.pod if group is None else kept_once(f"{group.namespace}/{group.name}")
             elif self.accounting.charge_of(uid) is None:
                 self.groups.pop(uid, None)
+        self.ledger_watch.keep_until_answered(earlier_charges, now)
         self.ledger_watch.settle(changes.keys() | observed.concerned((), changed_nodes))
         self.ledger_watch.catch_up(changes, now)
 

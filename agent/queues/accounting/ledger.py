@@ -6,8 +6,11 @@ complete, the pod is deleted or the reservation expires.
 
 An admitted resize may never happen: another webhook or a ResourceQuota rejects it, the node cannot fit it, or the user
 reverts it. The Pod object is used to detect these cases. Once the pod's `metadata.generation` reaches the generation in
-the reservation, the sizes in the Pod object replace the admitted sizes. If that generation is not reached within the API
-server's request timeout, the resize is treated as rejected.
+the reservation, and the node has answered that spec, the sizes in the Pod object replace the admitted sizes. If that
+generation is not reached within the API server's request timeout, the resize is treated as rejected.
+
+Two rules keep any sequence of resizes within the bounds. Every total that the node may apply is checked
+(`measure_growth`), and what a pod counts for does not fall until its node has answered the latest spec (`awaits_node`).
 
 Reserved amounts are summed for each queue and its ancestors, and updated with every change. All functions are pure:
 they read no clock and return a new ledger.
@@ -20,10 +23,18 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from agent.model.plurals import format_count
-from agent.model.pod import Pod
+from agent.model.pod import CPU, MEMORY, Pod
+from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import PodGroup, Queue
 from agent.model.versions import ResizeRule
-from agent.policy.pods.requests import RESIZE_PENDING
+from agent.policy.pods.requests import (
+    RESIZE_PENDING,
+    SizingOptions,
+    aggregate_container_requests,
+    held_requests,
+    pod_requests,
+    resize_infeasible,
+)
 from agent.queues.rules.charge import occupies
 from agent.queues.rules.resize_admission import (
     NOTHING,
@@ -33,7 +44,6 @@ from agent.queues.rules.resize_admission import (
     ResizeOptions,
     ResizeReason,
     decide_resize,
-    growth,
 )
 from agent.queues.rules.tree import ancestry
 from agent.queues.rules.workloads import Directory, is_preemptible, pod_group_of, uid_of
@@ -43,6 +53,8 @@ MAX_RESERVATIONS = 4096  # pods with a resize in progress; beyond this, further 
 STORE_SECONDS = 35.0
 SHOW_SECONDS = 5.0  # time for an existing pod to appear in the accountant's watch
 REPORT_SECONDS = 60.0  # time for a node to report a resize
+# The other rule counts both sides of a move between containers, which no check has allowed the pod to have at once.
+SIZE_RULE = ResizeRule.LARGEST_TOTAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +68,8 @@ class Reservation:
     seen: CPUMemory  # the size that the pod is currently charged for
     expires: float  # the expiry time, on the caller's clock
     generation: int = 0  # the pod's generation with this resize; 0 if the API server does not track generations
-    # The pod's charge differed from its size at admission. The node's next report may therefore predate this resize.
+    # At admission, the pod's charge differed from its size, or its last resize was infeasible. The node's next report,
+    # or an Infeasible condition without a generation, may therefore predate this resize.
     behind: bool = False
 
     @property
@@ -161,40 +174,74 @@ def admit(
     Existing reservations count against limits and quotas. If the ledger is full, a resize that needs a new
     reservation is rejected.
 
-    charges: the resource usage of each queue, excluding reservations.
+    charges: the resource usage of each queue, excluding reservations, and with this pod's size by `SIZE_RULE`.
     seen: the CPU and memory that this pod currently counts against its queue.
     """
     ledger = expire(ledger, now)
-    delta = growth(old, new, pod_level=options.pod_level, rule=options.rule)
-    more = CPUMemory.of(delta)
-    uid, reservation = (
-        uid_of(old),
-        _build_reservation(ledger, old, new, directory, more, seen, now + limits.ttl_seconds, options.rule),
-    )
+    uid = uid_of(old)
+    before = ledger.reservations.get(uid)
+    delta = measure_growth(old, new, pod_level=options.pod_level)
+    reservation = _build_reservation(before, old, new, directory, CPUMemory.of(delta), seen, now + limits.ttl_seconds)
+    unchecked = _without_reserved_growth(delta, before, old, new)
     reserved = dict(charges)
     if reservation is not None:
         # The resize check adds the new growth itself, so count only the rest of this pod's reservation.
-        before = ledger.reservations.get(uid)
-        rest = replace(reservation, target=_subtract_clamped(reservation.target, more))
+        rest = replace(reservation, target=_subtract_clamped(reservation.target, CPUMemory.of(unchecked)))
         path = {queue.name for queue in ancestry(directory.queues, reservation.queue)}
         reserved = ledger.reserved(directory).changed([before] if before else [], [rest]).added_to(charges, path)
-    answer = decide_resize(old, new, directory, options, reserved, delta)
-    if answer.reason is not ResizeReason.FITS or answer.group is None or reservation is None or more == NOTHING:
+    answer = decide_resize(old, new, directory, options, reserved, unchecked)
+    if not answer.allowed and resize_infeasible(old):
+        note = "the pod's last resize was infeasible, so growth is measured from its allocated size"
+        return replace(answer, message=f"{answer.message}; {note}"), ledger
+    is_checked = answer.reason in (ResizeReason.FITS, ResizeReason.NO_GROWTH)
+    if not is_checked or not delta or answer.group is None or reservation is None:
         return answer, ledger
     if uid not in ledger.reservations and len(ledger.reservations) >= limits.capacity:
         return _reject_for_full_ledger(answer, old, answer.group, limits.capacity), ledger
     return answer, ledger.changed({uid: reservation})
 
 
+def measure_growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
+    """Return by how much the new CPU and memory requests exceed the largest total that the pod has, or may already get.
+
+    Unlike KAI-Scheduler's `growth`, this includes a resource whose request is unchanged: after an infeasible resize, any
+    edit of the resources can let the node apply all of them.
+
+    pod_level: whether pod-level requests count.
+    """
+    if (old.containers, old.resources, old.generation) == (new.containers, new.resources, new.generation):
+        return {}
+    requested = (pod_requests if pod_level else aggregate_container_requests)(new, SizingOptions())
+    held = held_requests(old, SIZE_RULE, pod_level=pod_level)
+    increases = {name: requested.get(name, ZERO) - held.get(name, ZERO) for name in (CPU, MEMORY)}
+    return {name: more for name, more in increases.items() if more > ZERO}
+
+
+def _without_reserved_growth(
+    delta: Mapping[str, Quantity], before: Reservation | None, old: Pod, new: Pod
+) -> Mapping[str, Quantity]:
+    """Return the growth without the resources whose request does not increase, and is reserved already.
+
+    Such a request looks like growth while the pod still has the Infeasible condition of an earlier resize.
+    """
+    if before is None:
+        return delta
+    was, wanted = (CPUMemory.of(pod_requests(pod, SizingOptions())) for pod in (old, new))
+    is_reserved = {
+        CPU: wanted.cpu_millis <= min(was.cpu_millis, before.target.cpu_millis),
+        MEMORY: wanted.memory_bytes <= min(was.memory_bytes, before.target.memory_bytes),
+    }
+    return {name: more for name, more in delta.items() if not is_reserved[name]}
+
+
 def _build_reservation(
-    ledger: Ledger,
+    before: Reservation | None,
     old_pod: Pod,
     new_pod: Pod,
     directory: Directory,
     increase: CPUMemory,
     counted_size: CPUMemory,
     expires_at: float,
-    rule: ResizeRule,
 ) -> Reservation | None:
     """Build the reservation for a pod's upsize, or return None if the pod has no pod group.
 
@@ -202,15 +249,14 @@ def _build_reservation(
     """
     if (group := pod_group_of(old_pod, directory)) is None:
         return None
-    before = ledger.reservations.get(uid_of(old_pod))
-    occupied, earlier = occupies(old_pod, rule), before.target if before is not None else NOTHING
+    occupied, earlier = occupies(old_pod, SIZE_RULE), before.target if before is not None else NOTHING
     target = CPUMemory(
         max(earlier.cpu_millis, occupied.cpu_millis + increase.cpu_millis if increase.cpu_millis else 0),
         max(earlier.memory_bytes, occupied.memory_bytes + increase.memory_bytes if increase.memory_bytes else 0),
     )
     generation = max(new_pod.generation, 0 if before is None else before.generation)
     preemptible = is_preemptible(group, directory)
-    behind = counted_size != occupied or (before is not None and before.behind)
+    behind = counted_size != occupied or resize_infeasible(old_pod) or (before is not None and before.behind)
     return Reservation(
         old_pod.namespaced_name, group.queue, preemptible, target, counted_size, expires_at, generation, behind
     )
@@ -251,16 +297,30 @@ def settle(
 
 
 def decided_size(reservation: Reservation, pod: Pod, rule: ResizeRule = ResizeRule.PER_CONTAINER) -> CPUMemory | None:
-    """Return the size that a pod may reach after its resize, or None if the API server has not stored the resize yet.
-
-    An Infeasible condition for an earlier generation is ignored, because it does not apply to the current spec.
-    """
-    if not reservation.generation or pod.generation < reservation.generation:
+    """Return the size that a pod may reach after its resize, or None until the resize is stored and the node has answered."""
+    if not reservation.generation or pod.generation < reservation.generation or awaits_node(pod):
         return None
-    word = next((each for each in pod.status.conditions if each.type == RESIZE_PENDING), None)
-    if word is not None and 0 < word.observed_generation < reservation.generation:
-        pod = replace(pod, status=replace(pod.status, conditions=()))
+    if (about := _find_infeasible_generation(pod)) is not None:
+        is_inherited = about < reservation.generation if about else reservation.behind
+        if is_inherited:
+            return None
     return occupies(pod, rule)
+
+
+def awaits_node(pod: Pod) -> bool:
+    """Return whether the pod's status is about an earlier spec.
+
+    The node may then have allocated any spec since, and an Infeasible condition says nothing about the current one.
+    """
+    answered = max(pod.status.observed_generation, _find_infeasible_generation(pod) or 0)
+    return 0 < answered < pod.generation
+
+
+def _find_infeasible_generation(pod: Pod) -> int | None:
+    """Return the generation that the node calls infeasible: 0 if it names none, or None without such a condition."""
+    if not resize_infeasible(pod):
+        return None
+    return next(each.observed_generation for each in pod.status.conditions if each.type == RESIZE_PENDING)
 
 
 def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, limits: LedgerOptions) -> Ledger:
@@ -309,8 +369,8 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
     """Return a ledger that also reserves the part of each pod's requests that its queue does not count yet.
 
-    If a pod already has a reservation, the larger target size and the later expiry are used. The result may exceed the
-    ledger's capacity. New upsizes are then rejected until the ledger has space again.
+    If a pod already has a reservation, the larger target size and the later expiry and generation are used. The result
+    may exceed the ledger's capacity. New upsizes are then rejected until the ledger has space again.
 
     wanted: the new reservations by pod UID, each with the pod's requested size (`target`) and counted size (`seen`).
     """
@@ -318,7 +378,8 @@ def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
     for uid, new in wanted.items():
         before = ledger.reservations.get(uid, new)
         target = CPUMemory(*map(max, before.target, new.target))
-        found = replace(new, target=target, expires=max(before.expires, new.expires))
+        expires, generation = max(before.expires, new.expires), max(before.generation, new.generation)
+        found = replace(new, target=target, expires=expires, generation=generation, behind=before.behind)
         if found.held != NOTHING and found != ledger.reservations.get(uid):
             changes[uid] = found
     return ledger.changed(changes) if changes else ledger

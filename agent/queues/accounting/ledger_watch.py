@@ -11,12 +11,14 @@ from math import inf
 
 from agent.model.pod import Pod
 from agent.model.versions import ResizeRule
+from agent.policy.pods.requests import SizingOptions, pod_requests, resize_infeasible
 from agent.queues.accounting.cluster import ObservedPods
 from agent.queues.accounting.ledger import (
     STORE_SECONDS,
     Ledger,
     LedgerOptions,
     Reservation,
+    awaits_node,
     decided_size,
     end_unstored,
     expire,
@@ -25,6 +27,7 @@ from agent.queues.accounting.ledger import (
     settle,
 )
 from agent.queues.accounting.sources import Accounting
+from agent.queues.rules.charge import PodCharge
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
 # longer than an API server takes to store a pod after the webhook responds (its request timeout is 34 s)
@@ -84,6 +87,30 @@ class LedgerWatch:
         # the other pods may not have appeared in the watch yet
         self.settle([uid for uid in merged if uid in self._observed.pods])
 
+    def keep_until_answered(self, earlier_charges: Mapping[str, PodCharge], now: float) -> None:
+        """Reserve the amount by which a watched pod's charge has fallen before its node has answered the latest spec.
+
+        earlier_charges: the charges of the changed pods before the change, by UID.
+        """
+        if self._limits is None or not self._accounting.watched:
+            return
+        found = {}
+        for uid, earlier in earlier_charges.items():
+            charge = self._observed.charges.get(uid)
+            if charge is not None and awaits_node(self._observed.pods[uid]):
+                sizes = earlier.allocated.cpu_memory(), charge.allocated.cpu_memory()
+                found[uid] = self._build_reservation(uid, *sizes, now + self._limits.ttl_seconds)
+        self.ledger = rebuild(self.ledger, found)
+
+    def _build_reservation(self, uid: str, target: CPUMemory, seen: CPUMemory, expires: float) -> Reservation:
+        charge, generation = self._observed.charges[uid], self._observed.pods[uid].generation
+        return Reservation(charge.pod, charge.queue, charge.preemptible, target, seen, expires, generation)
+
+    def _has_uncharged_spec(self, uid: str) -> bool:
+        """Return whether the Infeasible condition of an earlier resize keeps a watched pod's spec out of its charge."""
+        pod = self._observed.pods.get(uid)
+        return self._accounting.watched and pod is not None and resize_infeasible(pod) and awaits_node(pod)
+
     def settle(self, uids: Iterable[str]) -> None:
         """Release the reservations of pods that were deleted, or whose queue now counts their new size."""
         concerned = [uid for uid in uids if uid in self.ledger.reservations] if self.ledger.reservations else []
@@ -101,7 +128,7 @@ class LedgerWatch:
             self.follow(concerned)
 
     def _get_stored_resize_targets(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
-        """Return the target size of each pod whose resize the API server has already stored."""
+        """Return the target size of each pod whose resize the API server has stored and the node has answered."""
         pods, charges, reservations = self._observed.pods, self._observed.charges, self.ledger.reservations
         sizes = {
             uid: decided_size(reservations[uid], pods[uid], self._find_resize_rule(pods[uid]))
@@ -128,16 +155,31 @@ class LedgerWatch:
 
         pods_seen: when the pods were last in sync with the API server, or None if they are not watched.
         """
+        self._renew_uncharged_specs(now)
         self.ledger = expire(self.ledger, now)
         if pods_seen is not None and self._limits is not None:
             pods, reservations = self._observed.pods, self.ledger.reservations
-            found = {uid: pods[uid].generation for uid in reservations if uid in pods}
-            reported = {
-                uid: each.generation
-                for uid, each in reservations.items()
-                if uid not in pods and self._accounting.charge_of(uid) is not None
-            }
-            self.ledger = end_unstored(self.ledger, found | reported, pods_seen, self._limits)
+            generations = {}
+            for uid, reservation in reservations.items():
+                if uid in pods and not awaits_node(pods[uid]):
+                    generations[uid] = pods[uid].generation
+                elif uid in pods or self._accounting.charge_of(uid) is not None:
+                    # Count it as stored: it may cover an earlier resize too, or only a node's report shows the pod.
+                    generations[uid] = reservation.generation
+            self.ledger = end_unstored(self.ledger, generations, pods_seen, self._limits)
+
+    def _renew_uncharged_specs(self, now: float) -> None:
+        """Extend the reservations that alone account for a stored spec. The node applies that spec however late it is."""
+        if self._limits is None:
+            return
+        ttl = self._limits.ttl_seconds
+        renewed = {
+            uid: replace(each, expires=now + ttl)
+            for uid, each in self.ledger.reservations.items()
+            if each.expires - now < ttl / 2 and self._has_uncharged_spec(uid)
+        }
+        if renewed:
+            self.ledger = self.ledger.changed(renewed)
 
     def begin_empty(self) -> None:
         """Record that this is the first start, so no reservations can have been lost."""
@@ -168,21 +210,19 @@ class LedgerWatch:
 
     def _reserve_uncharged_growth(self, uids: Iterable[str], now: float) -> None:
         """Reserve for each pod the difference between its requests in the API server and the size that its queue counts."""
-        if self._limits is None or self._accounting.watched:  # watched pods are charged in full
+        if self._limits is None:
             return
         found: dict[str, Reservation] = {}
         for uid in uids:
             requested, charged = self._observed.charges.get(uid), self._accounting.charge_of(uid)
-            if requested is None or requested == charged:
+            if requested is None:
                 continue
+            if self._has_uncharged_spec(uid):
+                target = CPUMemory.of(pod_requests(self._observed.pods[uid], SizingOptions()))
+            elif self._accounting.watched or requested == charged:  # other watched pods are charged in full
+                continue
+            else:
+                target = requested.allocated.cpu_memory()
             seen = NOTHING if charged is None else charged.allocated.cpu_memory()
-            found[uid] = Reservation(
-                requested.pod,
-                requested.queue,
-                requested.preemptible,
-                requested.allocated.cpu_memory(),
-                seen,
-                now + self._limits.ttl_seconds,
-                self._observed.pods[uid].generation,
-            )
+            found[uid] = self._build_reservation(uid, target, seen, now + self._limits.ttl_seconds)
         self.ledger = rebuild(self.ledger, found)

@@ -16,11 +16,12 @@ from agent.model.queue import (
     Preemptibility,
     ResourceQuantities,
 )
+from agent.model.versions import ResizeRule
 from agent.policy.pods.priority_classes import with_class_priority
 from agent.policy.pods.requests import resize_infeasible
 from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
-from agent.queues.accounting.ledger import Ledger, admit
+from agent.queues.accounting.ledger import SIZE_RULE, Ledger, admit
 from agent.queues.accounting.node_report import ReportedPod, charge_of_reported, to_claim
 from agent.queues.accounting.queue_status import StatusWatch, larger_charge
 from agent.queues.accounting.unchecked import UnknownInput
@@ -143,12 +144,13 @@ def decide(
     - the ledger, which the caller must save before it responds.
     """
     reserve = reserve and not _is_resize_superseded(accountant, old, new)
-    old = _without_outdated_status(accountant, old)
+    rule = accountant.find_resize_rule(old) if accountant.options.ledger is None else SIZE_RULE
+    old = _without_outdated_status(accountant, old, rule)
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
     basis, options = CheckBasis.of(accountant, now), accountant.options
-    resize = replace(options.resize, rule=accountant.find_resize_rule(old))
-    charges = basis.charges(queue, _resources_freed_by_downsize(accountant, old))
+    resize = replace(options.resize, rule=rule)
+    charges = basis.charges(queue, _resources_freed_by_downsize(accountant, old, rule))
     directory = accountant.directory if group is None else _with_pod_preemptibility(accountant, group, old)
     if group is not None and accountant.accounting.charge_of(uid_of(old)) is None:
         is_protected = not is_preemptible(directory.pod_groups[group.namespace, group.name], directory)
@@ -186,7 +188,7 @@ def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) 
     return replace(directory, pod_groups={**directory.pod_groups, key: replace(group, preemptibility=own)})
 
 
-def _without_outdated_status(accountant: Accountant, pod: Pod) -> Pod:
+def _without_outdated_status(accountant: Accountant, pod: Pod, rule: ResizeRule) -> Pod:
     """Return the pod without the resource sizes in its status if its node has since reported a smaller size.
 
     In that case a downsize has completed, and the freed quota may already be in use.
@@ -198,7 +200,7 @@ def _without_outdated_status(accountant: Accountant, pod: Pod) -> Pod:
     known = charge.allocated.cpu_memory()
     if reservation is not None:
         known = CPUMemory(*map(max, known, reservation.target))
-    size = occupies(pod, accountant.find_resize_rule(pod))
+    size = occupies(pod, rule)
     if all(amount <= found for amount, found in zip(size, known, strict=True)):
         return pod
     status = replace(pod.status, container_statuses=(), allocated_resources=None, resources=None)
@@ -298,16 +300,16 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
     return {old.namespaced_name: answer.message for (old, _), (answer, _) in answers if not answer.allowed}
 
 
-def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge | None:
+def _resources_freed_by_downsize(accountant: Accountant, pod: Pod, rule: ResizeRule) -> PodCharge | None:
     """Return the resources freed by a downsize that the pod's node has not reported yet.
 
-    This is the size that the queue counts for the pod, minus the pod's current size. If the pod is upsized again,
-    this amount is reused before any additional quota.
+    This is the size that the queue counts for the pod, minus the pod's current size by `rule`. If the pod is upsized
+    again, this amount is reused before any additional quota.
     """
     charge = accountant.accounting.charge_of(uid_of(pod))
     if charge is None:
         return None
-    held = amounts_held(pod, accountant.find_resize_rule(pod))
+    held = amounts_held(pod, rule)
     less = QueueAmounts(max(0, charge.allocated.cpu - held.cpu), max(0, charge.allocated.memory - held.memory))
     return None if less == NO_AMOUNTS else charge._replace(allocated=less, requested=NO_AMOUNTS)
 

@@ -86,7 +86,7 @@ LAYERS = {
         "decide",
         "features",
         "enforce",
-        "inbox initial_state",
+        "inbox initial_state leaving",
         "observe publish",
         "connections host_queues",
         "preflight",

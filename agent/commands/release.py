@@ -20,6 +20,8 @@ from agent.model.state import EMPTY_STATE
 from agent.node.state import file_names
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
+_RUNTIME_SECONDS = 120.0  # the agent may update many containers through the runtime, or wait for it in vain
+
 
 @click.command()
 @click.option(
@@ -54,7 +56,7 @@ def _release_with_agent(agent: ControlClient, *, apply: bool) -> Mapping[str, An
     from agent.commands.pin_evictions import list_saved_units
 
     units = [name for name, is_wanted in list_saved_units(agent.call("status", {})).items() if is_wanted]
-    result = agent.call("release", {"apply": apply})
+    result = agent.call("release", {"apply": apply}, extra_seconds=_RUNTIME_SECONDS if apply else 0.0)
     if not units:
         return result
     remaining = list_saved_units(agent.call("status", {})) if apply else {}

@@ -12,7 +12,7 @@ Each iteration of `loop` has four steps, and each step has a package:
 Optional parts, such as `host_queues`, take part through `features`. `status` builds the view that is published.
 At startup, `preflight` checks the environment, `initial_state` adapts the stored state to the machine, and `run` builds the
 `servers` and the loop's `connections`. `inbox`, `control` and `queries` handle requests, and `problems`, `config_watch` and
-`exit_reason` report the agent's own errors. INTERNALS.md lists the features and the threads.
+`exit_reason` report the agent's own errors. `leaving` completes a release. INTERNALS.md lists the features and the threads.
 
 Where to add:
 

@@ -16,6 +16,7 @@ from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.model.problems import Problem
+from agent.model.state import State
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
@@ -56,6 +57,8 @@ class LoopOutputs:
     announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
+    # completes `pinfold release` in the client's thread, because it waits for the runtime; returns warnings
+    after_release: Callable[[State], Sequence[str]] = lambda state: ()
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
     # by the name of a part: returns its problems that do not affect readiness
     problem_sources: Mapping[str, Callable[[], Sequence[Problem]]] = field(default_factory=dict)

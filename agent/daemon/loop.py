@@ -137,9 +137,13 @@ class Daemon:
         if method == FINISHED:  # a command has exited, whether or not its client still waits
             caller = PATIENT_CALLER
         try:
-            return self.inbox.submit_and_wait(method, params, caller)
+            response = self.inbox.submit_and_wait(method, params, caller)
         except RejectedPodError as error:
             raise error.with_advice() from None
+        if method == "release" and response["applied"]:
+            warnings = self._outputs.after_release(self._state_manager.snapshot.state)
+            return {**response, "warnings": warnings} if warnings else response
+        return response
 
     def source_health(self) -> Mapping[str, SourceHealth]:
         """Return the health of every pod source by name."""

@@ -10,7 +10,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -30,6 +30,7 @@ from agent.daemon.exit_reason import record_start
 from agent.daemon.features import Feature
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
+from agent.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
 from agent.daemon.loop import Daemon
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.observe.devices import DeviceOptions, DeviceWatch
@@ -44,6 +45,7 @@ from agent.daemon.publish.report import build_remote_sinks, build_reporter, star
 from agent.daemon.publish.startup_taint import StartupTaint
 from agent.daemon.servers import AgentServers, bind_http
 from agent.log import log_event
+from agent.model.state import State
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 from agent.node.other_managers import find_conflicting_programs
 from agent.node.service_manager import from_environment
@@ -162,6 +164,12 @@ def run(
         def get_starting_pods() -> frozenset[str]:
             return gate.reported.created if gate is not None else frozenset()
 
+        def complete_release(state: State) -> Sequence[str]:
+            if not (enforces and config.sources.has_kubelet_source):
+                return ()
+            with connect_to_runtime(config, watch.kubelet) as runtime:
+                return widen_stored_cpusets(config, state, runtime, CgroupAccess())
+
         def start_features() -> Iterator[Feature]:
             """Yield the configured features, in the order in which the loop calls them."""
             if config.sources.has_kubelet_source:
@@ -230,6 +238,7 @@ def run(
             announce=announce,
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
+            after_release=complete_release,
             recreate_sockets=serving.recreate_sockets,
             problem_sources={
                 "startup taint": taint.problems,

@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import CONFIGZ
 from agent.config.schema import Config
 from agent.daemon.decide.rules import read_machine
-from agent.errors import AgentError, BadInputError
+from agent.errors import BadInputError
 from agent.file_types import exists
 from agent.formats.stored.kubelet_files.handover import (
     ALLOCATED_FILE,
@@ -34,6 +35,9 @@ from agent.migration.settings import (
 from agent.model.state import State
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+
+if TYPE_CHECKING:
+    from agent.daemon.leaving import CgroupAccess
 
 Report = Callable[[str], None]
 _GATES = "featureGates"
@@ -172,28 +176,27 @@ def _is_safe_to_overwrite(path: Path) -> bool:
     return not exists(path) or has_none_policy(path.name, read_state_file(path))
 
 
-def reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, report: Report, *, apply_: bool) -> None:
+def reset_cgroups_for_kubelet(
+    config: Config, state: State, kubelet: Kubelet, report: Report, *, apply_: bool, access: CgroupAccess | None = None
+) -> None:
+    """Prepare the cgroups, and what systemd and the runtime have stored, for the kubelet's managers. Raises AgentError."""
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
     from agent.daemon.enforce.host_isolation import restore_host
-    from agent.migration.unpin import clear_runtime_cpu_quotas, keep_inherited_cpus, reset_parent_cpusets
+    from agent.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+    from agent.migration.unpin import keep_inherited_cpus, reset_parent_cpusets
 
+    access = access or CgroupAccess()
     host = restore_host(config, apply=apply_)
     for change in host.changes:
         report(f"{'restored' if apply_ else 'would restore'}: {change['setting']}: cpus {change['cpus']}")
     for setting, why in host.failed.items():
         report(f"warning: not restored: {setting}: {why}")
     online = read_machine(config).topology.all
-    endpoint = config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint
-    if apply_:
-        keep_inherited_cpus(config, state, online, endpoint)
-    groups = reset_parent_cpusets(config, state, online, apply=apply_)
-    for group in groups:
-        report(f"{'reset' if apply_ else 'would reset'} the cpuset to all CPUs: {group}")
-    try:
+    with connect_to_runtime(config, kubelet) as runtime:
         if apply_:
-            clear_runtime_cpu_quotas(config, state, endpoint)
-    except AgentError as error:
-        report(
-            "warning: the container runtime may reapply old CPU quotas to pinned containers; "
-            f"run this command again: {error}"
-        )
+            keep_inherited_cpus(config, state, online, runtime, access)
+        for group in reset_parent_cpusets(config, state, online, apply=apply_, access=access):
+            report(f"{'reset' if apply_ else 'would reset'} the cpuset to all CPUs: {group}")
+        if apply_:
+            for text in widen_stored_cpusets(config, state, runtime, access, is_rollback=True):
+                report(f"warning: {text}")

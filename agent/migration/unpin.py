@@ -10,38 +10,41 @@ also resets the container cgroups to all CPUs.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.control import encode_cgroup_write
 from agent.daemon.decide.rules import read_machine
 from agent.daemon.decide.target import EnforcementTarget
-from agent.daemon.enforce.backends import build_backend, probe_systemd
-from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.backends import build_backend
 from agent.daemon.enforce.host_isolation import restore_host
 from agent.daemon.enforce.sandboxes import list_sandboxed_containers, sandbox_settings
+from agent.daemon.leaving import CgroupAccess, connect_to_runtime, locate_kubepods_cgroup, widen_stored_cpusets
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupOperations
-from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, RuntimeCallError, RuntimeUnavailableError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
-from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
-from agent.node.cgroups.units import UnitWriter, is_runtime_scope
+from agent.node.cgroups.kubepods import Instances, scan_kubepods_cgroups
+from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.leaving import decide_released_settings
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
-from agent.policy.cgroups.settings import NO_LIMIT, Settings
-from agent.process.bounded_calls import BoundedCalls
+from agent.policy.cgroups.pins import Pin
+from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.spec_quotas import keep_newer_quota
+from agent.policy.grants import holds
 from agent.setup.kubelet.policy import detect_kubelet_policy
-from agent.setup.kubelet.settings import apply_kubelet_defaults, discover_kubelet, kubelet_cgroup_root
+from agent.setup.kubelet.settings import apply_kubelet_defaults, discover_kubelet
 
+if TYPE_CHECKING:
+    from agent.node.cgroups.runtime import CRIClient
 
-def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) -> KubepodsCgroup | None:
-    """Find the kubepods cgroup by searching for the cgroups of known pods. Fall back to the kubelet's settings."""
-    found = locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
-    return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
+Faults = Mapping[CgroupKey, AgentError]
 
 
 def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, kubepods: KubepodsCgroup | None) -> Sequence[PurePosixPath]:
@@ -55,7 +58,7 @@ def list_pods_with_cgroups(config: Config, state: State) -> list[str]:
     if not config.enforcement.backend_traits.enforces_allocations:
         return []
     hierarchy = detect_hierarchy(Path(config.enforcement.cgroupRoot))
-    if (top := _locate_kubepods_cgroup(hierarchy, config, state)) is None:
+    if (top := locate_kubepods_cgroup(hierarchy, config, state)) is None:
         return []
     return [key.pod for key in scan_kubepods_cgroups(hierarchy, top, {}) if isinstance(key, PodCgroup)]
 
@@ -90,116 +93,142 @@ def unpin_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any
     return host.merge_into_response(unpin_cgroups(config, state, apply=apply))
 
 
-def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
+def unpin_cgroups(
+    config: Config, state: State, *, apply: bool, access: CgroupAccess | None = None
+) -> Mapping[str, Any]:
     """Reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
 
-    Return the changes and the failures. The cpusets of systemd units are reset too. If the kubelet's managers are active, only
-    the QoS class and pod cgroups are reset.
+    Return the changes, the failures and the warnings. The cpusets that systemd and the runtime have stored are reset too. If the
+    kubelet's managers are active, only the QoS class and pod cgroups are reset.
 
     state: the saved allocations, used to identify containers with exclusive CPUs. It is empty if the state file was lost.
 
     Raises CgroupError.
     """
+    access = access or CgroupAccess()
     kubelet = discover_kubelet(config)
     if config.enforcement.backend_traits.enforces_allocations and any(detect_kubelet_policy(kubelet).conflicts()):
         online = read_machine(config).topology.all
-        groups = reset_parent_cpusets(config, state, online, apply=apply)
+        groups = reset_parent_cpusets(config, state, online, apply=apply, access=access)
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
         return {"applied": apply, "changes": widened, "failed": {}}
-    with ExitStack() as stack:
-        enforcement = build_backend(config, stack, get_kubelet=lambda: kubelet).enforcement
-        hierarchy = enforcement.hierarchy
-        if hierarchy is None:
-            return {"applied": apply, "changes": [], "failed": {}}
-        machine = read_machine(config)
-        top = _locate_kubepods_cgroup(hierarchy, config, state)
-        if enforcement.kubelet is not None:
-            enforcement.kubelet.top = top
-        containers = _find_container_cgroups(hierarchy, state, top)
-        enforcement.set_kubelet_containers(containers)
-        memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
-        everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
-        target = EnforcementTarget(
-            everything, machine, released=True, cfs_quota=apply_kubelet_defaults(config, kubelet).cpuCFSQuota
-        )
-        changes = [encode_cgroup_write(pin, state.pods) for pin in enforcement.plan_writes(target)]
-        failed = enforcement.apply(target).faults if apply else {}
-        warnings: list[str] = []
-        if apply:
-            stale, errors = _clear_stored_cpusets(config, enforcement, containers, machine.topology.all)
-            sandbox_errors, sandbox_warnings = _unpin_sandboxes(config, target)
-            failed = {**failed, **errors, **sandbox_errors}
+    if not config.enforcement.backend_traits.enforces_allocations:
+        return {"applied": apply, "changes": [], "failed": {}}
+    quota = apply_kubelet_defaults(config, kubelet).cpuCFSQuota
+    target = EnforcementTarget(state, read_machine(config), released=True, cfs_quota=quota)
+    warnings: list[str] = []
+    with connect_to_runtime(config, kubelet) as runtime:
+        pins, failed = _write_released_settings(config, _ReleasePass(kubelet, target, access, apply), runtime)
+        if apply and config.sources.has_kubelet_source:
+            warnings += widen_stored_cpusets(config, state, runtime, access)
+        if apply and runtime is not None:
+            sandbox_errors, sandbox_warnings = _unpin_sandboxes(runtime, config.enforcement.sandboxedHandlers, target)
+            failed = {**failed, **sandbox_errors}
             warnings += sandbox_warnings
-            warnings += _describe_stale_cpusets({containers[each].pod for each in stale}, state)
-        result = {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
-        return {**result, "warnings": warnings} if warnings else result
+    changes = [encode_cgroup_write(pin, state.pods) for pin in pins]
+    result = {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
+    return {**result, "warnings": warnings} if warnings else result
 
 
-def _clear_stored_cpusets(
-    config: Config, enforcement: Enforcement, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
-) -> tuple[set[str], Mapping[CgroupKey, AgentError]]:
-    """Clear the cpusets that systemd and the runtime have stored, so that a later resize does not restore them.
+@dataclass(frozen=True, slots=True)
+class _ReleasePass:
+    """One pass of enforcement that unpins all cgroups."""
 
-    Only an update of a container's systemd scope would clear all of them, and that revokes the devices that a hook
-    added. Return the IDs of the containers that therefore keep a stored cpuset, and the errors.
-    """
-    scopes: set[str] = set()
-    stale: set[str] = set()
-    if (units := enforcement.units) is not None:
-        units.clear_cpuset_properties(cpus)
-        for key, group in enforcement.located.seen.paths.items():
-            if isinstance(key, ContainerCgroup) and key.instance in containers and is_runtime_scope(group):
-                scopes.add(key.instance)
-                if not cpus <= (units.read_loaded_cpus(group) or cpus):
-                    stale.add(key.instance)
-    failed: dict[CgroupKey, AgentError] = {}
-    if not (endpoint := config.enforcement.runtimeEndpoint):
-        return stale, failed
-    from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer
+    kubelet: Kubelet
+    target: EnforcementTarget
+    access: CgroupAccess
+    apply: bool  # False only plans the writes
 
-    # a long timeout is safe, because the call blocks this command and not the agent
-    with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        for container_id, key in containers.items():
-            try:
-                if container_id not in scopes:
-                    RuntimeCpusetSyncer(client).replace_stored_cpuset(container_id, cpus)
-                elif not cpus <= (client.get_container_cpuset(container_id) or cpus):
-                    stale.add(container_id)
-            except CgroupGoneError:
-                continue
-            except AgentError as error:
-                failed[replace(key, instance=container_id)] = error
-    return stale, failed
+    def run(self, config: Config, listed: Instances, spec_quotas: Mapping[str, int]) -> tuple[Sequence[Pin], Faults]:
+        """Return the writes of the configured backend, and their errors."""
+        target, state, machine = self.target, self.target.state, self.target.machine
+        with ExitStack() as stack:
+            enforcement = build_backend(
+                config, stack, get_kubelet=lambda: self.kubelet, kernel=self.access.kernel, bus=self.access.bus
+            ).enforcement
+            if enforcement.kubelet is not None and (hierarchy := enforcement.hierarchy) is not None:
+                top = enforcement.kubelet.top = locate_kubepods_cgroup(hierarchy, config, state)
+                enforcement.kubelet.pods = state.pods.keys()
+                enforcement.set_kubelet_containers({**_find_container_cgroups(hierarchy, state, top), **listed})
+                seen = enforcement.enforcer.observe()
+                observed = {key: each for key, each in seen.groups.items() if parse_cgroup(seen.paths[key]) is not None}
+                sharers = EnforcementTarget(state, machine).limit_sharers
+                saved = enforcement.get_intents(target)
+                overrides = decide_released_settings(saved, observed, spec_quotas, sharers, machine.nodes_with_memory)
+                target = replace(target, overrides=overrides)
+            pins = enforcement.plan_writes(target)
+            if not self.apply:
+                return pins, {}
+            failed = enforcement.apply(target).faults
+            if enforcement.units is not None:
+                enforcement.units.clear_cpuset_properties(machine.topology.all)
+            return pins, failed
 
 
-def _unpin_sandboxes(config: Config, target: EnforcementTarget) -> tuple[Mapping[CgroupKey, AgentError], list[str]]:
+def _write_released_settings(
+    config: Config, release: _ReleasePass, runtime: CRIClient | None
+) -> tuple[Sequence[Pin], Faults]:
+    """Return the writes and their errors. If the runtime does not answer, backend `cri` is replaced with direct writes."""
+    listed = _list_containers(runtime)
+    pins: Sequence[Pin] = ()
+    spec_quotas: Mapping[str, int] = {}
+    if runtime is not None and listed is not None:
+        if config.enforcement.backend_traits.through_runtime:  # it may have written the quotas in the specs itself
+            pins, failed = release.run(config, listed, spec_quotas)
+            if not any(isinstance(error, RuntimeUnavailableError) for error in failed.values()):
+                return pins, failed
+        else:
+            spec_quotas = _read_spec_quotas(runtime, listed, release.target.state)
+    section = config.enforcement.model_copy(update={"backend": "cgroup", "runtimeEndpoint": ""})
+    direct_pins, failed = release.run(config.model_copy(update={"enforcement": section}), listed or {}, spec_quotas)
+    return pins or direct_pins, failed
+
+
+def _list_containers(runtime: CRIClient | None) -> Instances | None:
+    """Return the runtime's containers; None if it cannot be asked."""
+    with suppress(RuntimeCallError):
+        return None if runtime is None else runtime.list_containers()
+    return None
+
+
+def _read_spec_quotas(runtime: CRIClient, containers: Instances, state: State) -> dict[str, int]:
+    """Return the quotas in the specs of the pods that are or were pinned, by container ID, as far as the runtime answers."""
+    quotas = {}
+    for container_id, key in containers.items():
+        record = state.pods.get(key.pod)
+        if record is not None and (holds(state.grants, key.pod) or record.may_have_lost_cpus):
+            with suppress(CgroupError):
+                quotas[container_id] = runtime.get_container_quota(container_id)
+    return quotas
+
+
+def _unpin_sandboxes(
+    runtime: CRIClient, handlers: Collection[str], target: EnforcementTarget
+) -> tuple[Faults, list[str]]:
     """Reset the specs of the sandboxed containers that have a cpuset. Return the errors and the warnings."""
-    section = config.enforcement
     failed: dict[CgroupKey, AgentError] = {}
-    if not (section.runtimeEndpoint and section.sandboxedHandlers):
-        return failed, []
-    from agent.node.cgroups.runtime import CRIClient
-
-    with closing(CRIClient(section.runtimeEndpoint, 30.0, BoundedCalls(30.0))) as client:
+    unanswered: set[str] = set()
+    try:
+        containers = list_sandboxed_containers(runtime, handlers) if handlers else {}
+    except AgentError as error:
+        return failed, [f"sandboxed containers, if there are any, are still pinned: {error}"]
+    for container_id, key in containers.items():
+        record = target.state.pods.get(key.pod)
         try:
-            containers = list_sandboxed_containers(client, section.sandboxedHandlers)
+            spec = runtime.read_spec(container_id)
+            if spec.cpuset.cpus:
+                settings = sandbox_settings(target, key)
+                if record is not None:
+                    settings = keep_newer_quota(settings, record, key.container, spec.quota_us)
+                runtime.update_spec(container_id, settings)
+        except CgroupGoneError:
+            continue
+        except RuntimeUnavailableError:
+            unanswered.add(key.pod if record is None else record.pod.namespaced_name)
         except AgentError as error:
-            return failed, [f"sandboxed containers, if there are any, are still pinned: {error}"]
-        for container_id, key in containers.items():
-            try:
-                if client.get_container_cpuset(container_id):
-                    client.update_spec(container_id, sandbox_settings(target, key))
-            except CgroupGoneError:
-                continue
-            except AgentError as error:
-                failed[replace(key, instance=container_id)] = error
-    return failed, []
-
-
-def _describe_stale_cpusets(uids: Collection[str], state: State) -> list[str]:
-    names = sorted(state.pods[uid].pod.namespaced_name if uid in state.pods else uid for uid in uids)
-    text = "an in-place resize would restore the old cpuset, which systemd or the runtime stores"
-    return [f"{text}; restart these pods before you resize them: {', '.join(names)}"] if names else []
+            failed[replace(key, instance=container_id)] = error
+    text = "the runtime has not answered, so these sandboxed pods may stay pinned until you restart them"
+    return failed, [f"{text}: {', '.join(sorted(unanswered))}"] if unanswered else []
 
 
 def _find_container_cgroups(
@@ -207,8 +236,7 @@ def _find_container_cgroups(
 ) -> Mapping[str, ContainerCgroup]:
     """Return the container cgroups of kubelet-managed pods, keyed by container ID.
 
-    The name of a container with exclusive CPUs is found by looking up its cpuset in the state. Containers in the shared pool
-    need no name, because they all receive the same settings.
+    The name of a container with exclusive CPUs is found by looking up its cpuset in the state. The other containers get none.
     """
     found: dict[str, ContainerCgroup] = {}
     for key, group in (scan_kubepods_cgroups(hierarchy, kubepods, {}) if kubepods is not None else {}).items():
@@ -223,28 +251,26 @@ def _find_container_cgroups(
     return found
 
 
-def keep_inherited_cpus(config: Config, state: State, online_cpus: CPUSet, endpoint: str) -> None:
+def keep_inherited_cpus(
+    config: Config, state: State, online_cpus: CPUSet, runtime: CRIClient | None, access: CgroupAccess
+) -> None:
     """Give each container that inherits its CPUs a cpuset with them. Raises CgroupError.
 
     A reset of its parents would otherwise let it use exclusive CPUs until the kubelet updates it.
 
-    endpoint: the runtime's socket. If the runtime does not answer, sandboxes cannot be told from containers, and get one too.
+    If the runtime does not answer, sandboxes cannot be told from containers, and get one too.
     """
-    from agent.node.cgroups.runtime import CRIClient
-
-    section = config.enforcement
-    if not section.backend_traits.writes_directly:
+    if not config.enforcement.backend_traits.writes_directly:
         return
-    hierarchy = detect_hierarchy(Path(section.cgroupRoot))
-    top = _locate_kubepods_cgroup(hierarchy, config, state) if hierarchy.version == 2 else None
+    hierarchy = access.open_hierarchy(config)
+    top = locate_kubepods_cgroup(hierarchy, config, state) if hierarchy.version == 2 else None
     if top is None:
         return
-    containers = _find_container_cgroups(hierarchy, state, top)
-    if endpoint:
-        with suppress(RuntimeCallError), closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-            containers = client.list_containers()
-    bus = probe_systemd(section, hierarchy).bus
-    writer = hierarchy if bus is None else UnitWriter(hierarchy, bus)
+    containers = _list_containers(runtime)
+    if containers is None:
+        containers = _find_container_cgroups(hierarchy, state, top)
+    bus = access.find_systemd(config, hierarchy)
+    writer = hierarchy if bus is None else UnitWriter(hierarchy, bus, files=access.kernel)
     for key, group in scan_kubepods_cgroups(hierarchy, top, containers).items():
         if isinstance(key, ContainerCgroup):
             with suppress(CgroupGoneError):
@@ -253,47 +279,24 @@ def keep_inherited_cpus(config: Config, state: State, online_cpus: CPUSet, endpo
                     writer.write(group, Settings(cpus=seen.effective))
 
 
-def reset_parent_cpusets(config: Config, state: State, online_cpus: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
+def reset_parent_cpusets(
+    config: Config, state: State, online_cpus: CPUSet, *, apply: bool, access: CgroupAccess
+) -> Sequence[PurePosixPath]:
     """Return the QoS class and pod cgroups whose cpusets lack some online CPUs.
 
     apply: also reset the cpusets of these cgroups and their systemd slices to all CPUs.
 
     Raises CgroupError.
     """
-    section = config.enforcement
-    if not section.backend_traits.enforces_allocations:
+    if not config.enforcement.backend_traits.enforces_allocations:
         return ()
-    hierarchy = detect_hierarchy(Path(section.cgroupRoot))
-    top = _locate_kubepods_cgroup(hierarchy, config, state)
+    hierarchy = access.open_hierarchy(config)
+    top = locate_kubepods_cgroup(hierarchy, config, state)
     narrow = find_cpu_restricted_cgroups(hierarchy, online_cpus, top)
     if apply:
-        bus = probe_systemd(section, hierarchy).bus
-        units = None if bus is None else UnitWriter(hierarchy, bus)
+        bus = access.find_systemd(config, hierarchy)
+        units = None if bus is None else UnitWriter(hierarchy, bus, files=access.kernel)
         reset_cpusets_to_all_cpus(units or hierarchy, narrow, online_cpus)
         if units is not None:
             units.clear_cpuset_properties(online_cpus, _list_qos_and_pod_cgroups(hierarchy, top))
     return narrow
-
-
-def clear_runtime_cpu_quotas(config: Config, state: State, endpoint: str) -> None:
-    """Remove the CPU quota of pinned containers from the container runtime's stored settings.
-
-    The runtime still stores the quota that was set under the kubelet's none policy, and would reapply it on the
-    container's next update.
-
-    Raises CgroupError.
-    """
-    from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
-
-    section = config.enforcement
-    if not section.backend_traits.writes_directly or not endpoint:
-        return
-    hierarchy = detect_hierarchy(Path(section.cgroupRoot))
-    if (top := _locate_kubepods_cgroup(hierarchy, config, state)) is None:
-        return
-    containers = _find_container_cgroups(hierarchy, state, top)
-    with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        for key, group in scan_kubepods_cgroups(hierarchy, top, containers).items():
-            with suppress(CgroupGoneError):
-                if isinstance(key, ContainerCgroup) and key.container and hierarchy.observe(group).quota_us == NO_LIMIT:
-                    RuntimeWriter(hierarchy, client).store_quota(group, NO_LIMIT)

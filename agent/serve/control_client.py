@@ -71,8 +71,10 @@ class ControlClient:
         self._path = path
         self._timeout_seconds = timeout_seconds
 
-    def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    def call(self, method: str, params: Mapping[str, Any], *, extra_seconds: float = 0.0) -> Mapping[str, Any]:
         """Call a control method and return its result.
+
+        extra_seconds: how much longer than usual the agent may work on the request.
 
         Raises RemoteError if the agent returns an error, AgentNotRunningError, or ControlSocketError.
         """
@@ -85,6 +87,7 @@ class ControlClient:
                 # the agent rejected the connection before reading; its response has the reason
                 with contextlib.suppress(BrokenPipeError):
                     connection.sendall(request)
+                connection.settimeout(self._timeout_seconds + extra_seconds)
                 with connection.makefile("rb") as responses:
                     response = responses.readline(MAX_ANSWER_BYTES)
         except (FileNotFoundError, ConnectionRefusedError) as error:

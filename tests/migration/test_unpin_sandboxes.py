@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import replace
 
-from agent.config.schema import Config
 from agent.migration.unpin import _unpin_sandboxes
+from agent.node.cgroups.runtime import CRIClient
 from tests.node.cgroups.sandbox_runtime import sandbox_runtime
 from tests.policy.nodes import pod
 from tests.support.state_managers import reconcile, started
@@ -19,6 +20,7 @@ def test_release_resets_only_the_sandboxed_containers_that_have_a_cpuset(tmp_pat
         runtime.add("other", "", app="runc")
         runtime.specs["pinned"].cpuset_cpus = runtime.specs["runc"].cpuset_cpus = "1-2"
         runtime.specs["pinned"].cpu_quota = -1
-        config = Config.model_validate({"enforcement": {"runtimeEndpoint": runtime.socket}})
-        assert _unpin_sandboxes(config, replace(manager.snapshot.enforcement_target, released=True)) == ({}, [])
+        target = replace(manager.snapshot.enforcement_target, released=True)
+        with closing(CRIClient(runtime.socket)) as client:
+            assert _unpin_sandboxes(client, ["kata*"], target) == ({}, [])
         assert [runtime.spec(instance) for instance in runtime.specs] == [("0-7", 200_000), ("", 0), ("1-2", 0)]

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 
 from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, State
-from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intents, LoweredLimits, released
+from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intent, Intents, LoweredLimits, released
+from agent.policy.cgroups.names import CgroupKey
+from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import count_hugepages
 from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows, list_unpinned
@@ -34,6 +36,7 @@ class EnforcementTarget:
     allocatable_cpu_millis: int | None = None
     tolerance_bytes: int = 0  # `state.memoryTolerance`
     stopped: frozenset[str] = frozenset()  # the UIDs of the terminating pods that have no running container
+    overrides: Mapping[CgroupKey, Settings] = field(default_factory=dict)  # on top of the settings of a released node
 
     @cached_property
     def pods(self) -> Mapping[str, Pod]:
@@ -102,6 +105,7 @@ class EnforcementTarget:
             and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
             and self.allocatable_cpu_millis == other.allocatable_cpu_millis
             and (self.tolerance_bytes, self.stopped) == (other.tolerance_bytes, other.stopped)
+            and self.overrides == other.overrides
         )
 
     def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:
@@ -131,5 +135,7 @@ def compute_cgroup_intents(
     pods = target.pods
     options = replace(target.options_for_pods, lowered_limits=lowered_limits or {}, added_cpus=added_cpus or {})
     if target.released:
-        return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
+        intents = released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
+        overrides = {key: Intent(intents.of(key).settings.overlaid(each)) for key, each in target.overrides.items()}
+        return intents.with_overrides(overrides)
     return Intents(state.grants, pods, options)

@@ -24,7 +24,7 @@ from agent.daemon.enforce.own_cgroups import ContainedSlices
 from agent.log import log_event
 from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
-from agent.node.cgroups.files import KernelCgroupFiles, TimeLimitedCgroupFiles
+from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles, TimeLimitedCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy, write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.recording import RecordingCgroupFiles
@@ -82,12 +82,16 @@ def build_backend(
     stack: ExitStack,
     on_late_write: Callable[[], None] = lambda: None,
     get_kubelet: Callable[[], Kubelet] | None = None,
+    *,
+    kernel: CgroupFiles | None = None,
+    bus: SystemdBus | None = None,
 ) -> Backend:
     """Build the configured backend without writing anything.
 
     stack: closes the backend's connections on exit.
     on_late_write: called from another thread when a write that had timed out completes.
     get_kubelet: returns the current kubelet settings; by default they are discovered once.
+    kernel, bus: the cgroup files and the client of systemd; by default, those of this machine.
     Raises CgroupError if a required cgroup is missing, ConfigError, KubeletConflictError.
     """
     section = config.enforcement
@@ -98,16 +102,16 @@ def build_backend(
         return Backend(build_no_op_enforcement(), found)
     watch = KubeletPolicyWatch(get_kubelet)
     calls = BoundedCalls(on_late_completion=on_late_write)
-    files = TimeLimitedCgroupFiles(calls, KernelCgroupFiles())
+    files = TimeLimitedCgroupFiles(calls, kernel or KernelCgroupFiles())
     recording = RecordingCgroupFiles(files)
     hierarchy = detect_hierarchy(Path(section.cgroupRoot), recording)
     if section.backend_traits.through_runtime:
-        backend = _build_cri_backend(config, hierarchy, files, calls, stack, watch)
+        backend = _build_cri_backend(config, hierarchy, files, calls, stack, watch, bus)
         return replace(backend, enforcement=replace(backend.enforcement, files=recording))
     parent = parse_parent_cgroup_path(section.parent)
     runtime = _open_runtime_client(section, calls, stack)
     kubelet = _build_kubelet_cgroups(config, hierarchy, runtime)
-    manager = probe_systemd(section, hierarchy)
+    manager = probe_systemd(section, hierarchy, bus)
     units, exec_units = _build_systemd_writers(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
     slices = ContainedSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
@@ -118,10 +122,11 @@ def build_backend(
         }
 
     hold = units.persist_as_properties if units is not None else None
-    if runtime is not None and kubelet is not None and hierarchy.version == 1:
+    lacks_other_means = units is None and section.nri is None  # the start gate corrects each update
+    if runtime is not None and kubelet is not None and (hierarchy.version == 1 or lacks_other_means):
         from agent.node.cgroups.runtime import RuntimeCpusetSyncer
 
-        hold = RuntimeCpusetSyncer(runtime).update_stale_cpusets
+        hold = RuntimeCpusetSyncer(runtime, hierarchy.version).update_stale_cpusets
     write_batch = partial(write_cpus_in_batch, hierarchy, files)
     if units is not None:
         write_batch = partial(units.write_batch, write_batch)
@@ -152,11 +157,11 @@ def build_no_op_enforcement(reason: str = "") -> Enforcement:
     return Enforcement(enforcer=NoOpEnforcer(), observe_reason=reason)
 
 
-def probe_systemd(section: EnforcementSection, hierarchy: Hierarchy) -> SystemdDetection:
+def probe_systemd(section: EnforcementSection, hierarchy: Hierarchy, bus: SystemdBus | None = None) -> SystemdDetection:
     """Check whether systemd manages the cgroups, without changing anything."""
     if section.systemd == "none":
         return SystemdDetection(None, "enforcement.systemd is none")
-    return detect_systemd(hierarchy, Path(section.cgroupRoot), SystemdBus())
+    return detect_systemd(hierarchy, Path(section.cgroupRoot), bus or SystemdBus())
 
 
 def _log_cgroup_write_method(systemd: SystemdDetection) -> None:
@@ -203,6 +208,7 @@ def _build_cri_backend(
     calls: BoundedCalls,
     stack: ExitStack,
     policy_watch: KubeletPolicyWatch,
+    bus: SystemdBus | None,
 ) -> Backend:
     """Build the `cri` backend, which writes container cgroups through the runtime and reads them from cgroupfs."""
     section = config.enforcement
@@ -224,7 +230,7 @@ def _build_cri_backend(
         }
 
     find = find_container_cgroups if section.containersOnly else kubelet.find
-    manager = probe_systemd(section, hierarchy)
+    manager = probe_systemd(section, hierarchy, bus)
     units, _ = _build_systemd_writers(manager, hierarchy, files)
 
     def set_slice_properties(settings: Mapping[PurePosixPath, Settings]) -> None:

@@ -54,7 +54,7 @@ class NRIConnection:
         events += [Event.CREATE_CONTAINER, Event.POST_UPDATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
         if not options.in_creation:
             events.append(Event.START_CONTAINER)
-        if options.keeps_cpuset_on_update(runtime) or options.sandboxed_handlers:
+        if not options.in_creation or options.sandboxed_handlers:
             events.append(Event.UPDATE_CONTAINER)
         if self._validates:
             events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)

@@ -52,10 +52,6 @@ class GateOptions:
         """Return whether exclusive CPUs are in the spec from the container's creation, and not only in its cgroup."""
         return self.required or (runtime is not None and runtime.wants_cpusets_at_creation)
 
-    def keeps_cpuset_on_update(self, runtime: Runtime | None) -> bool:
-        """Return whether an update by the runtime would apply an older cpuset, unless the gate adds the current one."""
-        return (self.sets_cpuset_in_spec(runtime) or self.after_update) and not self.in_creation
-
 
 def decide_created_spec(
     options: GateOptions, runtime: Runtime | None, snapshot: Snapshot, container: NRIContainer
@@ -90,15 +86,18 @@ def decide_updated_spec(
         if settings is None or (len(record.pod.containers) > 1 and not options.updates_sandboxes):
             return settings
         return keep_newer_quota(settings, record, container.name, container.quota_us)
-    if not options.keeps_cpuset_on_update(runtime):
+    if options.in_creation:
         return None
     key = to_container_cgroup(container)
-    settings = exclusive_cgroup_settings(snapshot, key, include_shared=options.after_update)
+    settings = None
+    if options.after_update or options.sets_cpuset_in_spec(runtime):
+        settings = exclusive_cgroup_settings(snapshot, key, include_shared=options.after_update)
     if settings is None:
-        if not container.cpus or snapshot.mode is Mode.RELEASED:
+        if not (container.cpus or container.mems):
             return None
-        # The runtime would reapply the CPUs of an earlier allocation, which may be another pod's by now.
-        return Settings(compute_cgroup_intents(snapshot.enforcement_target).of(key).settings.cpus)
+        # The runtime would reapply an earlier allocation: CPUs that may be another pod's by now, or outgrown NUMA nodes.
+        wanted = compute_cgroup_intents(snapshot.enforcement_target).of(key).settings
+        settings = Settings(wanted.cpus if container.cpus else None, wanted.mems if container.mems else None)
     mems = settings.mems
     if mems and key in postponed:
         mems |= postponed[key].settings.mems or 0

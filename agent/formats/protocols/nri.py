@@ -21,7 +21,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from agent.errors import AgentError, BadInputError
-from agent.model.cpuset import CPUListError, CPUSet
+from agent.model.cpuset import CPUListError, CPUSet, NodeMask
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.names import CgroupNameError, checked_container_name, checked_uid, nested_slices, parse_cgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Settings, normalize_quota
@@ -284,6 +284,7 @@ class NRIContainer:
     quota_us: the CFS quota in the spec; for UpdateContainer, the one after the update.
     cpus: the cpuset in the spec; empty if it has none.
     sandbox_id: the ID of the pod's pause container.
+    mems: the NUMA nodes in the spec; 0 if it has none.
     """
 
     id: str
@@ -298,6 +299,7 @@ class NRIContainer:
     quota_us: int = NO_LIMIT
     cpus: CPUSet = field(default_factory=CPUSet)
     sandbox_id: str = field(default="", compare=False)
+    mems: NodeMask = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,11 +458,24 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
     qos = _get_pod_qos_class(pod)
     handler = pod.runtime_handler[:_MAX_TEXT]
     quota_us = normalize_quota(cpu.quota.value, cpu.period.value)
-    cpus = CPUSet()
+    cpus = mems = CPUSet()
     with suppress(CPUListError):
         cpus = CPUSet.parse(cpu.cpus)
+        mems = CPUSet.parse(cpu.mems)
     return NRIContainer(
-        container.id, name, uid, shown, qos, millis, is_restart, is_created, handler, quota_us, cpus, pod.id[:_MAX_TEXT]
+        container.id,
+        name,
+        uid,
+        shown,
+        qos,
+        millis,
+        is_restart,
+        is_created,
+        handler,
+        quota_us,
+        cpus,
+        pod.id[:_MAX_TEXT],
+        mems.mask,
     )
 
 

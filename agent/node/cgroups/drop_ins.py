@@ -107,3 +107,10 @@ class DropIns:
             return not str(error.filename).endswith(".d")  # a file that vanished was being written
         except OSError:
             return True
+
+    def read_update_time(self, unit: str) -> float:
+        """Return when another program last set a property of the unit, in seconds since the epoch; 0 if unknown."""
+        with suppress(OSError), os.scandir(self._directory / f"{unit}.d") as entries:
+            theirs = (each for each in entries if each.name not in _OWN_FILES and not each.name.startswith("."))
+            return max((each.stat().st_mtime for each in theirs), default=0.0)
+        return 0.0

@@ -126,6 +126,10 @@ class RuntimeCallError(CgroupError):
     hint = "check that the container runtime is running and that enforcement.runtimeEndpoint points to its socket"
 
 
+class RuntimeUnavailableError(RuntimeCallError):
+    """The container runtime is down, or has not answered in time."""
+
+
 _Meaning = tuple[type[CgroupError], str, str | None]
 
 # (cgroup version or 0 for both, action or None for any, errno) -> (error class, message, hint or None for the class's

@@ -6,6 +6,7 @@ applied while the status still shows the old values. Each setting is therefore s
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -15,7 +16,7 @@ from typing import TypeVar
 
 import grpc
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUListError, CPUSet
 from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import (
     CgroupError,
@@ -24,11 +25,13 @@ from agent.node.cgroups.errors import (
     NotEffectiveError,
     PartitionError,
     RuntimeCallError,
+    RuntimeUnavailableError,
     run_all_writes,
 )
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import has_crun_subgroup
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
+from agent.policy.cgroups.leaving import Cpuset, StoredSpec
 from agent.policy.cgroups.names import ContainerCgroup, parse_cgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking, normalize_quota
 from agent.process.bounded_calls import BoundedCalls
@@ -37,6 +40,7 @@ from agent.proto import cri_runtime_v1_pb2_grpc as cri_grpc
 
 POD_UID = "io.kubernetes.pod.uid"  # the kubelet's labels (pkg/kubelet/types/labels.go)
 CONTAINER_NAME = "io.kubernetes.container.name"
+_POD_NAME_LABELS = ("io.kubernetes.pod.namespace", "io.kubernetes.pod.name")
 _GRACE_PERIOD = "io.kubernetes.pod.terminationGracePeriod"  # the kubelet's annotation of a container, in seconds
 _DEFAULT_GRACE_SECONDS = 30
 MAX_ANSWER = 16 << 20  # bytes; the same limit as the kubelet's client
@@ -53,9 +57,18 @@ class CRIClient:
     endpoint: the socket path, with or without the unix:// prefix.
     timeout_seconds: the gRPC deadline of each call.
     calls: runs the calls in the background. Its timeout is shorter, and limits how long the caller waits.
+    max_timeouts: after this many calls have timed out, all further calls fail at once.
     """
 
-    def __init__(self, endpoint: str, timeout_seconds: float = 10.0, calls: BoundedCalls | None = None) -> None:
+    def __init__(
+        self,
+        endpoint: str,
+        timeout_seconds: float = 10.0,
+        calls: BoundedCalls | None = None,
+        *,
+        max_timeouts: float = math.inf,
+    ) -> None:
+        self._timeouts_left = max_timeouts
         self._calls = calls or BoundedCalls()
         self._path = endpoint.removeprefix("unix://")
         self._timeout = timeout_seconds
@@ -100,19 +113,32 @@ class CRIClient:
                 found[each.id] = ContainerCgroup(uid, name)
         return found
 
-    def get_container_cpuset(self, container_id: str) -> CPUSet:
-        """Return the cpuset that the runtime has stored for the container, or an empty cpuset if there is none.
+    def read_spec(self, container_id: str) -> StoredSpec:
+        """Return what the runtime has stored for the container. Raises the same errors as `update`."""
+        status = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id)).status
+        resources = status.resources.linux
+        try:
+            cpuset = Cpuset(CPUSet.parse(resources.cpuset_cpus), CPUSet.parse(resources.cpuset_mems).mask)
+        except CPUListError as error:
+            raise RuntimeCallError(
+                self._path, f"container {container_id[:12]} has an invalid cpuset: {error}"
+            ) from error
+        return StoredSpec(
+            cpuset=cpuset,
+            quota_us=normalize_quota(resources.cpu_quota, resources.cpu_period),
+            shares=resources.cpu_shares,
+            memory_bytes=resources.memory_limit_in_bytes,
+            started_seconds=status.started_at / 1e9,
+            pod="/".join(status.labels[label] for label in _POD_NAME_LABELS if label in status.labels),
+        )
 
-        Raises the same errors as `update`.
-        """
-        response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
-        return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
+    def get_container_cpuset(self, container_id: str) -> CPUSet:
+        """Return the CPUs in the container's spec; empty if it has none. Raises the same errors as `update`."""
+        return self.read_spec(container_id).cpuset.cpus
 
     def get_container_quota(self, container_id: str) -> int:
-        """Return the CFS quota that the runtime has stored for the container, or NO_LIMIT. Raises the same errors as `update`."""
-        response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
-        resources = response.status.resources.linux
-        return normalize_quota(resources.cpu_quota, resources.cpu_period)
+        """Return the CFS quota in the container's spec, or NO_LIMIT. Raises the same errors as `update`."""
+        return self.read_spec(container_id).quota_us
 
     def update(self, container_id: str, resources: cri.LinuxContainerResources) -> None:
         """Update a container's resources.
@@ -145,6 +171,8 @@ class CRIClient:
             self._stub.StopContainer(request, timeout=grace + self._timeout)
 
     def _call(self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request) -> Response:
+        if self._timeouts_left <= 0:
+            raise RuntimeUnavailableError(self._path, "not called, because earlier calls have timed out")
         with self._translate_grpc_errors():
             return self._calls.run(self._path, partial(method, request, timeout=self._timeout))
 
@@ -153,11 +181,16 @@ class CRIClient:
         try:
             yield
         except TimeoutError as error:
-            raise RuntimeCallError(self._path, "timed out waiting for the runtime") from error
+            self._timeouts_left -= 1
+            raise RuntimeUnavailableError(self._path, "timed out waiting for the runtime") from error
         except grpc.RpcError as error:
             code, text = error.code(), (error.details() or "")[:500]
             if code is grpc.StatusCode.NOT_FOUND:
                 raise CgroupGoneError(self._path, f"the runtime has no such container: {text}") from error
+            if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+                self._timeouts_left -= 1
+            if code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE):
+                raise RuntimeUnavailableError(self._path, f"{code.name}: {text}") from error
             rejected = code is grpc.StatusCode.UNKNOWN  # the runtime is up, but runc or the kernel rejected the request
             hint = "check the runtime's log; the agent retries in the next reconcile period" if rejected else None
             raise RuntimeCallError(self._path, f"{code.name}: {text}", hint=hint) from error
@@ -237,25 +270,18 @@ class RuntimeWriter:
         except CgroupPermissionError:
             self._send_updates(group, container_id, quota)
 
-    def store_quota(self, group: PurePosixPath, quota_us: int) -> None:
-        """Put a quota into a container's spec, so that it outlasts the agent. Raises CgroupError.
-
-        As in `write`, the runtime is not called for a container with crun's inner cgroup.
-        """
-        parsed = parse_cgroup(group)
-        if parsed is not None and parsed.container_id and not has_crun_subgroup(self._hierarchy, group):
-            self._update_and_verify(group, parsed.container_id, Settings(quota_us=quota_us))
-
     def write_exclusive(self, units: UnitWriter, group: PurePosixPath, settings: Settings) -> None:
         """Write a cgroup that has exclusive CPUs. Raises the same errors as `write`.
 
         The static kubelet never updates such a container, so it keeps the devices that a hook added, which an update
-        of its systemd scope would revoke. The runtime is therefore called only if it stores other CPUs, or if the
+        of its systemd scope would revoke. The runtime is therefore called only if it stores another cpuset, or if the
         cgroup file system is read-only.
         """
         if is_runtime_scope(group) and (parsed := parse_cgroup(group)) is not None:
-            stored = self._client.get_container_cpuset(parsed.container_id)
-            if not stored or settings.cpus in (None, stored):
+            stored = self._client.read_spec(parsed.container_id).cpuset
+            has_other_cpus = stored.cpus and settings.cpus not in (None, stored.cpus)
+            has_other_mems = stored.mems and settings.mems not in (None, stored.mems)
+            if not (has_other_cpus or has_other_mems):
                 with suppress(CgroupPermissionError):
                     units.write_scope(group, settings)
                     return
@@ -306,47 +332,45 @@ class RuntimeWriter:
 
 
 class RuntimeCpusetSyncer:
-    """Keeps the cpusets stored in the container runtime up to date, for backend `cgroup` on cgroup v1.
+    """Keeps the cpusets stored in the container runtime up to date, for backend `cgroup`.
 
     The runtime stores any cpuset that the kubelet's static policy or backend `cri` has set through the CRI, and
-    reapplies it on every container update, including a resize. If the stored cpuset is no longer a subset of the pod's
-    cpuset, the kernel rejects the whole update.
+    reapplies it on every container update, including a resize. That would take away NUMA nodes that the container has gained.
+    On cgroup v1, the kernel also rejects the whole update if the stored CPUs are no longer a subset of the pod's.
+
+    hierarchy_version: on cgroup v2, only NUMA nodes are a reason for an update, and systemd's scopes are left alone.
     """
 
-    def __init__(self, client: CRIClient) -> None:
+    def __init__(self, client: CRIClient, hierarchy_version: int = 1) -> None:
         self._client = client
-        self._stored: dict[str, CPUSet] = {}
+        self._is_v1 = hierarchy_version == 1
+        self._stored: dict[str, Cpuset] = {}
 
     def update_stale_cpusets(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """Update stale cpusets in the runtime. A stored cpuset is stale if it is not a subset of the cgroup's CPUs.
-
-        A failed update is retried on the next call.
-        """
-        stored: dict[str, CPUSet] = {}
+        """Update stale cpusets in the runtime. A failed update is retried on the next call."""
+        stored: dict[str, Cpuset] = {}
         for group, each in settings.items():
             parsed = parse_cgroup(group)
-            if parsed is None or not parsed.container_id or not each.cpus:
+            if parsed is None or not parsed.container_id or parsed.inner:
                 continue
-            with suppress(CgroupError):
-                stored[parsed.container_id] = self._sync_stored_cpus(parsed.container_id, each.cpus)
+            may_be_stale = (each.cpus or each.mems) if self._is_v1 else each.mems and not is_runtime_scope(group)
+            if may_be_stale:
+                with suppress(CgroupError):
+                    stored[parsed.container_id] = self._sync(parsed.container_id, each)
         self._stored = stored
 
-    def replace_stored_cpuset(self, container_id: str, cpus: CPUSet) -> None:
-        """Replace the cpuset that the runtime has stored for a container with `cpus`.
-
-        Do nothing if the runtime has not stored a cpuset. Raises CgroupError.
-        """
-        if self._client.get_container_cpuset(container_id) not in (CPUSet(), cpus):
-            self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
-
-    def _sync_stored_cpus(self, container_id: str, cpus: CPUSet) -> CPUSet:
+    def _sync(self, container_id: str, wanted: Settings) -> Cpuset:
+        """Return the cpuset that is stored afterwards."""
         known = self._stored.get(container_id)
         if known is None:
-            known = self._client.get_container_cpuset(container_id)
-        if known <= cpus:
+            known = self._client.read_spec(container_id).cpuset
+        has_lost_cpus = self._is_v1 and wanted.cpus and not known.cpus <= wanted.cpus
+        if not has_lost_cpus and not known.would_confine(Cpuset(mems=wanted.mems or 0)):
             return known
-        self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
-        return cpus
+        # The update applies all that is stored, so it replaces both sets.
+        update = Settings(wanted.cpus if known.cpus else None, wanted.mems if known.mems else None)
+        self._client.update_spec(container_id, update)
+        return Cpuset(update.cpus or known.cpus, update.mems or known.mems)
 
 
 def _build_update_messages(settings: Settings) -> list[cri.LinuxContainerResources]:

@@ -158,6 +158,11 @@ class SystemdBus:
         """Return the cgroup under which systemd creates its units; "" for the root. Raises SystemdError."""
         return self._get_manager_property("ControlGroup").rstrip("/")
 
+    def get_reload_time(self) -> float:
+        """Return when the last daemon-reload began, in seconds since the epoch; 0 if unknown. Raises SystemdError."""
+        microseconds = self._get_manager_property("UnitsLoadTimestamp")
+        return int(microseconds) / 1e6 if microseconds.isdecimal() else 0.0
+
     def set_properties(self, unit: str, properties: Sequence[Property]) -> None:
         """Set properties of a unit. Raises SystemdError.
 

@@ -205,13 +205,6 @@ class UnitWriter:
         self._unloaded = {}
         self._drop_ins.remove_orphans(())
 
-    def read_loaded_cpus(self, group: PurePosixPath) -> CPUSet:
-        """Return the CPUs that systemd would apply to a scope when the runtime updates it; empty if it has none."""
-        try:
-            return CPUSet(int.from_bytes(self._bus.get_unit_property(group.name, "Scope", "AllowedCPUs"), "little"))
-        except SystemdError:
-            return CPUSet()
-
     def list_warnings(self) -> tuple[Problem, ...]:
         """Return a warning if settings are not stored for systemd, and one if systemd had to write a container."""
         unstored = "written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"

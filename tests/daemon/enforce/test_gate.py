@@ -232,7 +232,7 @@ def test_quota_of_a_resize_stays_in_the_spec_and_is_removed_from_the_cgroup(tmp_
         wait_until(lambda: node.kernel.read(group / "cpu.max") == "max 100000")
 
 
-@pytest.mark.parametrize("options", [{"name": "cri-o"}, {"required": True}, {"after_update": True}])
+@pytest.mark.parametrize("options", [{"name": "cri-o"}, {"required": True}, {"after_update": True}, {}])
 def test_update_replaces_the_cpus_that_a_shared_container_has_in_its_spec(tmp_path, options):
     with gated(tmp_path, **options) as node:
         update = request("small", 0.5)
@@ -240,7 +240,8 @@ def test_update_replaces_the_cpus_that_a_shared_container_has_in_its_spec(tmp_pa
         updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", update).payload)
         assert [entry.linux.resources.cpu for entry in updated.update] == [nri.LinuxCPU(cpus="0,2-7")]
         node.daemon.call("release", {"apply": True})
-        assert node.runtime.call("UpdateContainer", update).payload == b""
+        updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", update).payload)
+        assert [entry.linux.resources.cpu for entry in updated.update] == [nri.LinuxCPU(cpus="0-7")]
 
 
 def test_update_by_the_runtime_does_not_confine_a_container_to_a_full_numa_node(tmp_path: Path) -> None:

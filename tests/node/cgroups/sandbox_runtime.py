@@ -61,8 +61,8 @@ class SandboxRuntime(cri_grpc.RuntimeServiceServicer):
 
 
 @contextmanager
-def sandbox_runtime(socket):
-    runtime = SandboxRuntime(socket)
+def sandbox_runtime(socket, kind=SandboxRuntime):
+    runtime = kind(socket)
     server = grpc.server(ThreadPoolExecutor(2))
     cri_grpc.add_RuntimeServiceServicer_to_server(runtime, server)
     server.add_insecure_port(f"unix://{socket}")

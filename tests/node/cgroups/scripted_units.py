@@ -29,8 +29,8 @@ class Subtree:
     refuses: reject every call.
     """
 
-    def __init__(self, root: Path, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
-        self.kernel = ScriptedV2(root / "cgroup")
+    def __init__(self, root: Path, timeout_seconds: float = TIMEOUT_SECONDS, online: str = "0-7") -> None:
+        self.kernel = ScriptedV2(root / "cgroup", online=online, possible=online)
         self.hierarchy: Hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         self.manager = ScriptedManager(root, act=self.act)
         self.bus = SystemdBus(root, timeout_seconds)

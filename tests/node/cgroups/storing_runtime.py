@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import RuntimeCallError
+from agent.policy.cgroups.leaving import Cpuset, StoredSpec
 
 
 class StoringRuntime:
-    """A runtime that stores the last cpuset that it received."""
+    """A runtime that has stored these CPUs for each container, and records the updates."""
 
     def __init__(self, **cpus):
         self.cpus = {name * 64: CPUSet.parse(text) for name, text in cpus.items()}
         self.asked, self.updates, self.silent = [], [], False
 
-    def get_container_cpuset(self, container_id):
+    def read_spec(self, container_id):
         if self.silent:
             raise RuntimeCallError("cri.sock", "UNAVAILABLE: no answer")
         self.asked.append(container_id[0])
-        return self.cpus[container_id]
+        return StoredSpec(cpuset=Cpuset(self.cpus[container_id]))
 
     def update(self, container_id, resources):
         self.updates.append((container_id[0], resources.cpuset_cpus))
+
+    def update_spec(self, container_id, settings):
+        self.updates.append((container_id[0], str(settings.cpus)))

@@ -148,10 +148,3 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
     assert runtime.asked == ["a", "b", "c"]
     hold("0")
     assert runtime.updates == [("a", "0-1"), ("a", "0")]
-
-
-def test_cpuset_stored_in_the_runtime_can_be_replaced():
-    runtime: Any = StoringRuntime(a="0", b="0-3", c="")
-    for name in "abc":
-        RuntimeCpusetSyncer(runtime).replace_stored_cpuset(name * 64, CPUSet.parse("0-3"))
-    assert runtime.updates == [("a", "0-3")]

@@ -1,0 +1,154 @@
+"""Decides what a container needs when pinfold leaves the node, so that nothing confines or throttles it later.
+
+The runtime keeps a cpuset in the container's spec, and systemd in the properties that it has loaded. Both apply theirs in each
+update of the container, such as a resize. Only another update replaces them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from agent.model.cpuset import CPUSet, NodeMask
+from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings
+
+
+@dataclass(frozen=True, slots=True)
+class Cpuset:
+    """CPUs and NUMA nodes. Where they are stored, an empty set means that there is none."""
+
+    cpus: CPUSet = field(default_factory=CPUSet)
+    mems: NodeMask = 0
+
+    def would_confine(self, effective: Cpuset) -> bool:
+        """Return whether applying this stored cpuset would take a CPU or a NUMA node from a container."""
+        lacks_cpus = self.cpus and effective.cpus - self.cpus
+        lacks_mems = self.mems and effective.mems & ~self.mems
+        return bool(lacks_cpus or lacks_mems)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredSpec:
+    """What the runtime reports about a container."""
+
+    cpuset: Cpuset = field(default_factory=Cpuset)
+    quota_us: int = NO_LIMIT
+    shares: int = 0
+    memory_bytes: int = 0
+    started_seconds: float = 0.0  # since the epoch; 0 until the container has started
+    pod: str = ""  # "namespace/name", if the container has the kubelet's labels
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeftContainer:
+    """A running container's cgroup, and what is stored about it."""
+
+    effective: Cpuset
+    parent: Cpuset  # what is effective in its pod's cgroup
+    quota_us: int | None  # None without the cpu controller
+    spec: StoredSpec
+    loaded: Cpuset  # by systemd
+
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether its next update would confine it."""
+        return self.spec.cpuset.would_confine(self.effective) or self.loaded.would_confine(self.effective)
+
+
+def decide_update(container: LeftContainer, *, stays_exclusive: bool) -> Settings | None:
+    """Return the update that replaces what is stored with what is in effect; None if the container needs none.
+
+    An update applies everything that is stored, so it names each setting that it would otherwise change.
+
+    stays_exclusive: the kubelet takes over the container's exclusive CPUs, and must not bring back a removed quota.
+    """
+    spec, loaded, effective = container.spec, container.loaded, container.effective
+    removes_quota = stays_exclusive and container.quota_us == NO_LIMIT and spec.quota_us != NO_LIMIT
+    if not (container.is_at_risk or removes_quota):
+        return None
+    names_cpus = spec.cpuset.cpus or loaded.cpus or effective.cpus != container.parent.cpus
+    names_mems = spec.cpuset.mems or loaded.mems or effective.mems != container.parent.mems
+    # A quota in the spec is the kubelet's, and the source of the limit in the pod's status.
+    adds_quota = spec.quota_us == NO_LIMIT and container.quota_us != NO_LIMIT
+    return Settings(
+        cpus=effective.cpus if names_cpus else None,
+        mems=effective.mems if names_mems else None,
+        quota_us=container.quota_us if removes_quota or adds_quota else None,
+    )
+
+
+def may_have_devices_from_hooks(container: LeftContainer, rewritten_seconds: float) -> bool:
+    """Return whether an update of this container's systemd scope could revoke devices that a hook granted at its start.
+
+    The first rewrite of the cgroup by systemd revokes them. A cpuset that pinfold has stored got there through such a rewrite:
+    a resize or a daemon-reload. But a static kubelet, CRI-O and `nri.required` put it into the spec at the container's creation.
+
+    rewritten_seconds: when systemd is last known to have rewritten the cgroup, since the epoch.
+    """
+    spec, loaded = container.spec, container.loaded
+    if not spec.started_seconds or rewritten_seconds > spec.started_seconds:
+        return False
+    # only a daemon-reload loads a set that the spec does not have
+    return loaded.cpus in (CPUSet(), spec.cpuset.cpus) and loaded.mems in (0, spec.cpuset.mems)
+
+
+def decide_released_settings(
+    released: Intents,
+    observed: Mapping[CgroupKey, Observed],
+    spec_quotas: Mapping[str, int],
+    sharers: Mapping[str, Collection[str]],
+    nodes: NodeMask,
+) -> dict[CgroupKey, Settings]:
+    """Return the settings that override `released` in the kubelet's cgroups, because the saved state can be outdated or lost.
+
+    The kubelet may have resized pods since the agent stopped, so no quota is lowered.
+
+    spec_quotas: the quotas that the kubelet has put into the containers' specs, by container ID, where they are known.
+    sharers: the names of the containers whose quotas pinfold may have lowered, by pod UID.
+    nodes: the NUMA nodes with memory.
+    """
+    settings: dict[CgroupKey, Settings] = {}
+    growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their saved limits
+    for key, seen in observed.items():
+        if not isinstance(key, ContainerCgroup):
+            continue
+        saved_us = released.of(key).settings.quota_us
+        spec_us = spec_quotas.get(key.instance, NO_LIMIT)
+        pod_sharers = sharers.get(key.pod, ())
+        if not key.container and seen.quota_us != NO_LIMIT:
+            saved_us = _bound_quota_of_unnamed(released, key.pod, pod_sharers, seen)
+        may_be_lowered = not key.container or key.container in pod_sharers
+        quota_us = _decide_container_quota(seen.quota_us, saved_us, spec_us, may_be_lowered=may_be_lowered)
+        is_confined = seen.mems and nodes & ~seen.mems
+        settings[key] = Settings(mems=nodes if is_confined else None, quota_us=quota_us)
+        if saved_us is not None and NO_LIMIT < saved_us < spec_us and not key.inner:
+            growth_us[key.pod] += spec_us - saved_us
+    for key, seen in observed.items():
+        if isinstance(key, PodCgroup) and (saved_us := released.of(key).settings.quota_us) is not None:
+            if seen.quota_us != NO_LIMIT:  # pinfold only removes a pod's quota, so this is the kubelet's
+                settings[key] = Settings(quota_us=seen.quota_us)
+            elif saved_us != NO_LIMIT:
+                settings[key] = Settings(quota_us=saved_us + growth_us[key.pod])
+    return settings
+
+
+def _decide_container_quota(
+    current_us: int | None, saved_us: int | None, spec_us: int, *, may_be_lowered: bool
+) -> int | None:
+    """Return a container's quota; None if pinfold has never changed it. NO_LIMIT is below every quota in `max`."""
+    if current_us is None or saved_us is None:
+        return None
+    if current_us == NO_LIMIT:
+        return max(saved_us, spec_us)
+    if spec_us == NO_LIMIT and may_be_lowered:
+        return max(current_us, saved_us)
+    return max(current_us, spec_us)
+
+
+def _bound_quota_of_unnamed(released: Intents, uid: str, sharers: Collection[str], seen: Observed) -> int | None:
+    """Return the highest limit that a container can have if only the runtime, which does not answer, knows its name."""
+    limits = [released.of(ContainerCgroup(uid, name)).settings.quota_us or NO_LIMIT for name in sharers]
+    return None if seen.quota_us in limits else max(limits, default=None)

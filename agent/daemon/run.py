@@ -146,7 +146,7 @@ def run(
         enforcement = backend.open() if enforces else _build_observe_only_backend(backend, health_checks)
         host, units = _build_host_isolation(config, enforcement, watch, stack)
         gate = (
-            _build_start_gate(config, get_snapshot, counters, inbox, sources, enforcement, host)
+            build_start_gate(config, state_manager, counters, inbox, sources, enforcement, host)
             if enforces and is_start_gate_enabled(config)
             else None
         )
@@ -368,9 +368,9 @@ def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: Ex
     handle_signals({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
 
 
-def _build_start_gate(
+def build_start_gate(
     config: Config,
-    get_snapshot: Callable[[], Snapshot],
+    state_manager: StateManager,
     counters: Counters,
     inbox: Inbox,
     sources: PodSources,
@@ -400,7 +400,7 @@ def _build_start_gate(
         updates_sandboxes=bool(section.runtimeEndpoint),
     )
     loop = LoopAccess(
-        get_snapshot=get_snapshot,
+        get_snapshot=lambda: state_manager.snapshot,
         progress=enforcement.progress,
         writer=enforcement.build_start_writer(),
         submit=inbox.submit,

@@ -1,6 +1,6 @@
 """Runs calls that may hang, such as a write to an unresponsive disk, in other threads and with a timeout.
 
-Each call has a name, and only one call with a given name runs at a time.
+Each call has a name, and only one call with a given name runs at a time, unless the caller allows an overlap.
 
 A timeout does not cancel the call, so the call may still take effect. After a write times out, the caller has two options:
 collect the result later from the `BackgroundCall`, or check the value and retry in `on_late_completion`.
@@ -57,23 +57,23 @@ class BoundedCalls:
         self._wait = timeout_seconds
         self._lock = threading.Lock()
         self._idle: SimpleQueue[Callable[[], bool]] | None = None  # the work queue of the idle thread
-        self._calls: dict[str, BackgroundCall[Any]] = {}  # in progress
+        self._calls: list[BackgroundCall[Any]] = []  # in progress
 
     @property
     def timed_out_count(self) -> int:
         """The number of calls that have timed out and are still blocked."""
         with self._lock:
-            return sum(call.late for call in self._calls.values())
+            return sum(call.late for call in self._calls)
 
     def running_call_names(self) -> list[str]:
         """Return the names of the calls in progress."""
         with self._lock:
-            return list(self._calls)
+            return [call.name for call in self._calls]
 
     def late_call_names(self) -> list[str]:
         """Return the names of the calls in progress whose callers have stopped waiting."""
         with self._lock:
-            return [name for name, call in self._calls.items() if call.late]
+            return [call.name for call in self._calls if call.late]
 
     def run(self, name: str, function: Callable[[], _T]) -> _T:
         """Call `function` in a background thread and return its result.
@@ -82,18 +82,20 @@ class BoundedCalls:
         """
         return self.wait(self.start_call(name, function))
 
-    def start_call(self, name: str, function: Callable[[], _T]) -> BackgroundCall[_T]:
+    def start_call(self, name: str, function: Callable[[], _T], *, may_overlap: bool = False) -> BackgroundCall[_T]:
         """Start a call; collect its result with `wait`.
 
         Raises TimeoutError if a call with this name is still in progress, or if the limit of concurrent calls is reached.
+
+        may_overlap: run beside a call with this name for which another thread is still waiting.
         """
         call = BackgroundCall(name, function)
         with self._lock:
-            if name in self._calls:
+            if any(other.name == name and (other.late or not may_overlap) for other in self._calls):
                 raise _timeout_error()
             if len(self._calls) >= _MOST:
                 raise TimeoutError(errno.ETIMEDOUT, f"not attempted: {_MOST} other calls are blocked")
-            self._calls[name] = call
+            self._calls.append(call)
             work, self._idle = self._idle, None
         if work is None:
             work = SimpleQueue()
@@ -112,7 +114,7 @@ class BoundedCalls:
             call.result.exception(min(_SHORT_WAIT_SECONDS, self._wait) if self.timed_out_count else self._wait)
         except TimeoutError as error:
             with self._lock:
-                call.late = self._calls.get(call.name) is call
+                call.late = call in self._calls
             if call.late:
                 raise _timeout_error() from error
         return call.result.result()
@@ -127,7 +129,7 @@ class BoundedCalls:
             effective = has_effect()
             if effective or time.monotonic() >= end:
                 with self._lock:
-                    call.late = self._calls.get(call.name) is call
+                    call.late = call in self._calls
                 if not call.late:
                     break
                 if effective:
@@ -149,7 +151,7 @@ class BoundedCalls:
         except Exception as raised:  # noqa: BLE001 - re-raised in the caller
             outcome, error = None, raised
         with self._lock:
-            del self._calls[call.name]
+            self._calls.remove(call)
             stays = self._idle is None and work_queue is not None
             if stays:
                 self._idle = work_queue

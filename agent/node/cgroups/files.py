@@ -82,7 +82,7 @@ class TimeLimitedCgroupFiles:
 
     A write can block while the kernel migrates or reclaims memory, or waits for another program's write. On timeout,
     TimeoutError is raised and the write continues in the background. Further writes to that file raise TimeoutError
-    until it completes.
+    until it completes. Before the timeout, the start gate and the loop may write the same file, and the kernel orders them.
 
     A write to `cpuset.mems` takes effect immediately, but the system call blocks until the pages have migrated. Other
     cpuset writes block during that time too (cpuset_write_resmask in kernel/cgroup/cpuset.c). For these writes, the
@@ -106,7 +106,7 @@ class TimeLimitedCgroupFiles:
         return any(name.endswith(_MEMS) for name in self._calls.running_call_names())
 
     def write(self, path: str, text: str) -> None:
-        call = self._calls.start_call(path, partial(self._files.write, path, text))
+        call = self._calls.start_call(path, partial(self._files.write, path, text), may_overlap=True)
         if path.endswith(_MEMS) or (path.endswith(_CPUS) and self._is_writing_memory_nodes()):
             self._calls.wait_for_effect(call, partial(self._is_value_effective, path, text))
         else:

@@ -68,6 +68,21 @@ def test_two_threads_can_store_the_same_drop_in(systemd, monkeypatch):
     assert (systemd.transient / f"{SCOPE.name}.d/50-AllowedCPUs.conf").read_text().endswith("AllowedCPUs=2\n")
 
 
+def test_gate_can_write_a_file_that_the_loop_is_writing(systemd, monkeypatch):
+    files = TimeLimitedCgroupFiles(BoundedCalls(60), systemd.kernel)
+    path = str(systemd.kernel.root / POD / "cpuset.cpus")
+    write = systemd.kernel.write
+
+    def write_after_gate(*args):
+        monkeypatch.setattr(systemd.kernel, "write", write)
+        files.write(path, "0-3")
+        write(*args)
+
+    monkeypatch.setattr(systemd.kernel, "write", write_after_gate)
+    files.write(path, "0-5")
+    assert [text for _, text in systemd.kernel.writes[-2:]] == ["0-3", "0-5"]
+
+
 def test_loop_does_not_take_the_gates_write_of_memory_nodes_for_a_migration(systemd, monkeypatch):
     """It would bypass systemd for the QoS slices, and then give every container below them its own cpuset."""
     files = TimeLimitedCgroupFiles(BoundedCalls(60), systemd.kernel)

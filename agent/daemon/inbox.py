@@ -81,7 +81,7 @@ class Inbox:
         self._wake()
 
     def submit(self, request: ControlRequest | StartRequest) -> None:
-        """Queue a request for the reconcile loop, which later sets the request's `response` future."""
+        """Queue a request for the reconcile loop, which later completes the request's future."""
         self._queue.put(request)
 
     def submit_and_wait(
@@ -144,7 +144,7 @@ class Inbox:
                 if request.begin():
                     request.response.set_exception(error)
             elif request is not None:
-                request.response.cancel()
+                request.handled.cancel()
 
     def _wake(self) -> None:
         if self._wakeup.acquire(blocking=False):

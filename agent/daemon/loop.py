@@ -5,7 +5,8 @@ pods, decide and save their allocations, enforce them in the cgroups, and publis
 only through their hooks.
 
 Every step is level-triggered: it compares desired and actual state, so a step that fails is repeated by a later iteration.
-Only the loop's thread changes anything. Other threads send it requests and notifications through its inbox.
+Only the loop's thread changes the state. Other threads send it requests and notifications through its inbox. One of them, the
+start gate, also writes the cgroups of a starting container and of its pod, at any point of an iteration (INTERNALS.md, Threads).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from agent.daemon.control import ControlMethods, RejectedPodError
 from agent.daemon.decide.desired import DesiredSettings
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.starts import PendingStarts, StartRequest
+from agent.daemon.enforce.starts import StartRequest, has_allocation_decision, is_placed
 from agent.daemon.features import Feature, Features
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import read_running_container_cpusets
@@ -40,6 +41,7 @@ from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.problems import Problem
 from agent.model.state import State
+from agent.node.cgroups.errors import CgroupError
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
@@ -100,7 +102,6 @@ class Daemon:
             get_runtime_containers=lambda: inputs.gate.reported.instances if inputs.gate is not None else {},
             features=self._features,
         )
-        self._starts = PendingStarts(state_manager, enforcement, self._widen_neighbors)
         if inputs.gate is not None and enforcement.kubelet is not None:
             enforcement.kubelet.list_announced = inputs.gate.list_reported_ids
         self._recorder = EventRecorder(
@@ -222,7 +223,6 @@ class Daemon:
         is_resync_due = time.monotonic() >= self._next_resync_time()
         if is_notified or is_resync_due or time.monotonic() >= self._next_poll_time():
             self._run_iteration(resync=is_resync_due)
-        self._starts.respond_to_start_requests()
 
     def _next_poll_time(self) -> float:
         """Return the monotonic time at which an iteration is due without any notification."""
@@ -256,14 +256,24 @@ class Daemon:
         respond()
 
     def _handle_start_request(self, request: StartRequest) -> None:
-        """Apply the allocation of a container that is waiting to start. If its pod has none yet, run an iteration first."""
-        self._follow_added_cpus()
-        self._starts.add(request)
-        if request.pin and self._starts.respond_to_start_requests():
-            return
-        self._run_iteration()
-        if not self._starts.respond_to_start_requests():
-            self._observer.refresh_sources()
+        """Decide on the pod of a new container, and apply the saved state to its cgroups, as far as the gate asks for that."""
+        manager = self._state_manager
+        key = request.container
+        try:
+            if request.decide and not is_placed(manager.state, key.pod):
+                self._run_iteration()
+            is_undecided = request.decide and not has_allocation_decision(manager.state, key.pod)
+            if is_undecided:
+                self._observer.refresh_sources()
+            # An unsaved state may lack a running pod, whose other containers would lose their CPUs before they are adopted.
+            if request.check_cgroups and not (is_undecided and manager.needs_save):
+                self._follow_added_cpus()
+                with contextlib.suppress(CgroupError):  # the next pass reports it
+                    self._enforcement.pin_container(manager.snapshot.enforcement_target, key.instance, key)
+                if request.decide:
+                    self._widen_neighbors(key)
+        finally:
+            request.handled.set_result(None)
 
     def _widen_neighbors(self, container: ContainerCgroup) -> None:
         """Count a pod whose memory is not confined as running. It could fill a NUMA node before its status says so."""

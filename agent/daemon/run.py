@@ -408,6 +408,7 @@ def build_start_gate(
         poll=sources.refresh,
         find_pod=sources.find_pod,
         wait_for_host=host.wait_until_applied,
+        describe_save_delay=state_manager.describe_save_delay,
     )
     return StartGate(options, loop, counters)
 

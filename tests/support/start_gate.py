@@ -24,8 +24,8 @@ from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
-from agent.policy.cgroups.settings import Settings
 from agent.policy.reconcile.observation import DesiredPod
+from agent.process.bounded_calls import BoundedCalls
 from agent.proto import nri_v1alpha1_pb2 as nri
 from agent.serve.health import HealthChecks
 from agent.serve.series import Counters
@@ -45,10 +45,9 @@ class Cgroups(Enforcement):
 
     pinned: list[str] = field(default_factory=list)
 
-    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
-        settings = super().pin_container(target, container_id, key)
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> None:
+        super().pin_container(target, container_id, key)
         self.pinned.append(f"{key.pod}/{key.container}")
-        return settings
 
 
 class Kernel(ScriptedV2):
@@ -96,6 +95,7 @@ def loop_access(state_manager: StateManager, enforcement: Enforcement, **functio
         get_snapshot=lambda: state_manager.snapshot,
         progress=enforcement.progress,
         writer=enforcement.build_start_writer(),
+        describe_save_delay=state_manager.describe_save_delay,
         **idle | functions,
     )
 
@@ -182,11 +182,25 @@ def request(
     )
 
 
+def list_causes(caplog) -> list[str]:
+    """Return what the log says about each container that started unpinned."""
+    return [record.facts["why"] for record in caplog.records if record.getMessage() == "a container starts unpinned"]
+
+
 @contextmanager
 def gated(
-    folder: Path, under=None, *, name="containerd", wait=10.0, connect=True, outputs=None, prepare=None, **options
+    folder: Path,
+    under=None,
+    *,
+    name="containerd",
+    wait=10.0,
+    connect=True,
+    outputs=None,
+    prepare=None,
+    disk=None,
+    **options,
 ) -> Iterator[Node]:
-    with started(folder / "state", under) as state_manager:
+    with started(folder / "state", under, disk, disk and BoundedCalls(60)) as state_manager:
         node = Node(folder, state_manager, name, wait, **options)
         node.kubelet.synced = connect  # otherwise from the second iteration on, as a real source
         if prepare is not None:  # before the first iteration

@@ -49,6 +49,7 @@ from agent.process.bounded_calls import BackgroundCall, BoundedCalls
 
 _log = logging.getLogger("pinfold")
 _SLOW_WRITE_SECONDS = 10.0  # a state write that takes longer than this is reported as an error
+_WRITE_CALL = "state"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +139,9 @@ class _PendingWrite:
 
 
 class StateManager:
-    """Owns the current `Snapshot` and saves it to the state files. Other threads may read only `snapshot`.
+    """Owns the current `Snapshot` and saves it to the state files.
+
+    Other threads may only read `snapshot`, and call `describe_save_delay`.
 
     If a write fails or times out, the method raises StateWriteError and the snapshot is unchanged. A timeout does not
     cancel the write, and further commits fail until `complete_write` finds that the write has finished.
@@ -231,6 +234,14 @@ class StateManager:
     def is_write_in_progress(self) -> bool:
         """Whether a slow state write is still in progress. False once it has taken long enough to be reported as an error."""
         return self._write is not None and self._write.call.elapsed_seconds < _SLOW_WRITE_SECONDS
+
+    def describe_save_delay(self) -> str:
+        """Return why a new state is not saved now; "" if the last write has succeeded, and none is in progress."""
+        if (error := self.write_error) is not None:
+            return str(error)
+        if self.calls is not None and _WRITE_CALL in self.calls.running_call_names():
+            return f"{self.directory}: the disk has not finished a write of the state"
+        return ""
 
     def reconcile(
         self,
@@ -480,7 +491,7 @@ class StateManager:
             if self.calls is None:
                 write()
             else:
-                call = self.calls.start_call("state", write)
+                call = self.calls.start_call(_WRITE_CALL, write)
                 try:
                     self.calls.wait(call)
                 except TimeoutError:

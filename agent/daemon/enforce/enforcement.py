@@ -27,7 +27,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.derived import without_key, without_keys
 from agent.model.problems import Problem, advise, describe_failure
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, CpusetLockedError
+from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError, CpusetLockedError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.hugetlb import restore_hugetlb_limit
@@ -46,7 +46,7 @@ from agent.policy.cgroups.pool_followers import PoolFollowers, find_pool_followe
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
 from agent.policy.cgroups.starting import is_extension_for_start, keep_own_cpus_of_pods
-from agent.policy.cgroups.tasks import TaskLocation, adjust_settings_for_task_locations
+from agent.policy.cgroups.tasks import adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import (
     describe_observe_only_mode,
 )
@@ -456,14 +456,14 @@ class Enforcement:
 
     # --- a starting container ---
 
-    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
-        """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> None:
+        """Write the cgroups of a kubelet container and of its pod now, without a pass. Raises CgroupError if they are unreadable.
 
-        Raises CgroupError if the cgroup is missing or has different values afterwards.
+        A failed write is left to the next pass, which repeats and reports it.
         """
         if self.kubelet is None:
-            raise CgroupError(str(key), "no source of kubelet pods is configured")
-        self.kubelet.listed = {**self.kubelet.listed, container_id: key}
+            return
+        self.kubelet.listed = {**self.kubelet.listed, container_id: replace(key, instance="")}
         self._followers = without_key(self._followers, key.pod)  # a debug container gives its pod the shared pool
         key = replace(key, instance=container_id)
         with self.kubelet.restrict_to_pod(key.pod):
@@ -476,15 +476,6 @@ class Enforcement:
             plan = pins_of(intents, seen.groups)
             if plan.pins:
                 self.enforcer.apply(keep_own_cpus_of_pods(plan))
-                seen = reader.read(seen.paths)
-        if key not in seen.groups:
-            raise CgroupGoneError(str(key), "the container has no cgroup")
-        written = seen.groups.keys() & {key, replace(key, inner=True)}
-        if pins_of(intents, {cgroup: seen.groups[cgroup] for cgroup in written}).pins:
-            raise CgroupError(str(key), "the cgroup does not have the value that was written")
-        if intents.of(key).own and key in tasks and tasks[key].place is TaskLocation.SANDBOX:
-            raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
-        return intents.of(key).settings
 
     def build_start_writer(self) -> StartWriter | None:
         """Return what the start gate needs to write a new container's cgroup; None if this backend does not write it."""

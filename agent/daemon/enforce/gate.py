@@ -3,8 +3,8 @@
 On StartContainer, the container's cgroup is written and verified (`start_waits`). Containers in the shared pool are checked
 too, because they could inherit exclusive CPUs from their parent cgroups (after a boot, or in a Guaranteed pod).
 
-The plugin must respond to the runtime within a deadline. If no decision is saved by then, the container starts unpinned and is
-pinned later. A container that has to wait for free CPUs is rejected on CreateContainer instead, and the kubelet retries it.
+The plugin must respond to the runtime within a deadline. If no decision is saved by then, the container starts in the shared pool
+and is pinned later. One that has to wait for free CPUs is rejected on CreateContainer instead, and the kubelet retries it.
 
 A sandboxed container has no cgroup on the host, so its cpuset is added to its spec (`specs`).
 """
@@ -19,13 +19,13 @@ from dataclasses import replace
 from agent.daemon.enforce.nri_connection import NRIConnection
 from agent.daemon.enforce.runtime_containers import RuntimeContainers, to_container_cgroup
 from agent.daemon.enforce.specs import GateOptions, decide_created_spec, decide_updated_spec
-from agent.daemon.enforce.start_waits import Deadlines, LoopAccess, StartWaits, awaits_resize, is_placed, needs_decision
+from agent.daemon.enforce.start_waits import Deadlines, LoopAccess, Start, StartWaits, needs_decision
 from agent.daemon.enforce.starts import (
     StartOutcome,
     StartRequest,
     exclusive_cgroup_settings,
     has_allocation_decision,
-    start_outcome,
+    is_placed,
 )
 from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.formats.status_types import NRIEntry
@@ -46,10 +46,6 @@ from agent.process.own_weight import raise_own_cpu_weight
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
-_WHY_UNPINNED = {
-    StartOutcome.LATE: "timed out waiting for the pod's allocation, or for a write to its cgroup",
-    StartOutcome.UNKNOWN: "no pod source has reported the pod or its resize yet",
-}
 
 
 class StartGate:
@@ -161,39 +157,36 @@ class StartGate:
     def _handle_creation(self, container: NRIContainer) -> Settings | None:
         """Return the settings for the container's spec. Raises CreationRejectedError if it must wait for exclusive CPUs."""
         deadlines = self._connection.begin_event()
-        outcome = None
         if needs_decision(self._loop.get_snapshot(), container):
-            outcome = self._wait_for_allocation(container, deadlines)
+            self._wait_for_allocation(container, deadlines)
         snapshot = self._loop.get_snapshot()
         spec = decide_created_spec(self.options, self._connection.runtime, snapshot, container)
         if spec is not None and spec.cpus and not self.options.in_creation:
             self._waits.wait_for_pod_cpus(container, spec.cpus, deadlines)
         if self.options.in_creation:
-            outcome = outcome or start_outcome(snapshot, to_container_cgroup(container))
-            if outcome is StartOutcome.PINNED:
+            start = self._waits.judge(snapshot, container)
+            if start.outcome is StartOutcome.PINNED:
                 self._waits.wait_for_host(container, deadlines)
-            self._record_start(container, outcome)
+            self._record_start(container, start)
         elif self.options.is_sandboxed(container):
             self.reported = self.reported.after_creation(container, spec or Settings())
         else:
             self.reported = self.reported.after_creation(container, None)
         return spec
 
-    def _wait_for_allocation(self, container: NRIContainer, deadlines: Deadlines) -> StartOutcome | None:
-        """Return the outcome if the loop had to be asked. Raises CreationRejectedError."""
+    def _wait_for_allocation(self, container: NRIContainer, deadlines: Deadlines) -> None:
+        """Raises CreationRejectedError."""
         snapshot = self._loop.get_snapshot()
         uid = container.pod_uid
-        if is_placed(snapshot, uid):
+        if is_placed(snapshot.state, uid):
             self._waits.wait_for_resize(container, deadlines.loop)
-            return None
+            return
         self.reported = replace(self.reported, created=self.reported.created | {uid})
-        outcome = None
         # With backend `cri`, the loop may be blocked in a runtime call that is waiting for this response.
         if not self.options.in_creation or not has_allocation_decision(snapshot.state, uid):
-            outcome = self._waits.wait_for_allocation(container, deadlines)
+            self._waits.wait_for_allocation(container, deadlines)
             self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - deadlines.began)
         self._reject_if_unplaced(container)
-        return outcome
 
     def _reject_if_unplaced(self, container: NRIContainer) -> None:
         """Raise CreationRejectedError if the container must wait until its pod is allocated exclusive CPUs."""
@@ -219,30 +212,29 @@ class StartGate:
         self.reported = self.reported.before_start(container, snapshot.state)
         needs_cpuset = needs_cpuset_before_start(container.qos, snapshot.rules.managers, snapshot.state.grants)
         if snapshot.mode is Mode.RELEASED or not needs_cpuset:
-            self._record_start(container, StartOutcome.SHARED)
+            self._record_start(container, Start(StartOutcome.SHARED))
             return
-        outcome = StartOutcome.FAILED
+        start = Start(StartOutcome.FAILED, "an internal error occurred")
         try:
             spec = self.reported.sandbox_specs.get(container.id)
-            outcome = self._waits.pin(container, deadlines, self.reported.added_cpus, spec)
+            start = self._waits.pin(container, deadlines, self.reported.added_cpus, spec)
         finally:  # the container starts after any error, and the loop must know it
-            self._record_start(container, outcome)
+            self._record_start(container, start)
             self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - deadlines.began)
 
-    def _record_start(self, container: NRIContainer, outcome: StartOutcome) -> None:
-        if awaits_resize(self._loop.get_snapshot(), container):
+    def _record_start(self, container: NRIContainer, start: Start) -> None:
+        outcome = start.outcome
+        if start.is_before_resize:
             early = {**self.reported.started_before_resize, container.id: container}
             self.reported = replace(self.reported, started_before_resize=early)
-            outcome = StartOutcome.UNKNOWN
         if not self.options.in_creation:
             self.reported = self.reported.after_start(container, outcome)
         self._counters.add("pinfold_container_starts_total", outcome=outcome)
         if container.qos is QOSClass.GUARANTEED and outcome in (StartOutcome.PINNED, StartOutcome.SHARED):
             self._on_correct_start(to_container_cgroup(container))
-        if why := _WHY_UNPINNED.get(outcome):
-            facts = {"pod": container.pod, "container": container.name, "why": why}
+        if start.why_unpinned:
+            facts = {"pod": container.pod, "container": container.name, "why": start.why_unpinned}
             log_event(_log, logging.WARNING, "a container starts unpinned", **facts)
-        if why or outcome is StartOutcome.FAILED:
             self._loop.wake()
 
     def _follow_update(self, container: NRIContainer) -> None:
@@ -252,7 +244,7 @@ class StartGate:
         settings = None if self.options.in_creation else exclusive_cgroup_settings(snapshot, key)
         has_unwanted_quota = settings is not None and settings.quota_us == NO_LIMIT
         if has_unwanted_quota or self.options.after_update:
-            self._loop.submit(StartRequest(key, container.pod, 0.0, needs_decision=False))
+            self._loop.submit(StartRequest(key, decide=False, check_cgroups=True))
         # With a higher memory limit, the container could fill its NUMA nodes before the next poll.
         if holds(snapshot.state.grants, container.pod_uid):
             self._loop.wake()

@@ -45,7 +45,9 @@ _SAVE_SECONDS = 0.1  # after this, an init container starts while its record is 
 
 
 class UnpinnedStartTracker:
-    """Tracks the containers that started unpinned, also across restarts of the agent. Only the reconcile loop calls it.
+    """Tracks the containers that started unpinned, also across restarts of the agent.
+
+    The reconcile loop calls the public methods. The gate's thread calls `_save_init_start`, and so writes the same file.
 
     find_pod: looks up a pod in the pod sources by UID.
     restart: stops a container without blocking; None if restarts are disabled.
@@ -151,8 +153,10 @@ class UnpinnedStartTracker:
             if key.instance in reported.starting and key not in self._running:
                 return False
             outcome = reported.outcomes.get(key.instance)
-            if outcome in (StartOutcome.PINNED, StartOutcome.LATE):
-                was_unpinned = outcome is StartOutcome.LATE
+            if outcome is StartOutcome.PINNED:
+                was_unpinned = False
+            elif outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN):
+                was_unpinned |= key.instance not in reported.started_before_resize
         return (was_unpinned and key not in self._resized) or self._started_on_old_cpus(key)
 
     def _find_unpinned_init_containers(self, exclusive: set[ContainerCgroup]) -> set[ContainerCgroup]:

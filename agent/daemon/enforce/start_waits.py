@@ -1,7 +1,8 @@
 """What a starting container waits for. Runs in the NRI client's thread, while no other container of the node can start.
 
-A container waits until its allocation is saved and its neighbors have left its CPUs, but for at most `nri.waitSeconds`.
-Its own cgroup is written after that in any case. It waits for a response of the reconcile loop only if it needs more.
+The gate waits for the reconcile loop as long as it may (`nri.waitSeconds`), and then always writes the container from the latest
+snapshot. The loop saves the allocation, moves the neighbors, and writes the pod's cgroup. If it is late or fails, the container
+still gets its own CPUs, or the shared pool if no allocation is saved.
 """
 
 from __future__ import annotations
@@ -10,24 +11,25 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from agent.daemon.decide.state import Snapshot
-from agent.daemon.enforce.progress import Applied, Progress
+from agent.daemon.enforce.progress import Progress
 from agent.daemon.enforce.runtime_containers import to_container_cgroup
 from agent.daemon.enforce.start_writer import StartWriter
 from agent.daemon.enforce.starts import (
     StartOutcome,
     StartRequest,
+    exclusive_cgroup_settings,
     has_allocation_decision,
-    is_pinned_by_spec,
+    is_placed,
     start_outcome,
 )
 from agent.formats.protocols.nri import NRIContainer
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.errors import CgroupError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import AddedCPUs
 from agent.policy.cgroups.settings import Settings
@@ -38,6 +40,7 @@ from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
 _POLL_SECONDS = 0.1  # while a container waits for the status of its resize
+_BUSY_LOOP = "the reconcile loop is busy or has failed; see `pinfold status`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +55,7 @@ class LoopAccess:
     poll: Callable[[], None]  # triggers only the poll; an iteration follows if the pods have changed
     find_pod: Callable[[str], DesiredPod | None]  # looks up a UID in the pod sources
     wait_for_host: Callable[[CPUSet, float], object]  # waits until the host has left these CPUs, with a timeout
+    describe_save_delay: Callable[[], str] = str  # returns why a new state is not saved; "" if the disk works
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +72,15 @@ class Deadlines:
         return (self.began + self.loop) / 2
 
 
+@dataclass(frozen=True, slots=True)
+class Start:
+    """How a container starts."""
+
+    outcome: StartOutcome
+    why_unpinned: str = ""  # for the log; empty if the container has what the saved state gives it
+    is_before_resize: bool = False  # whether the saved state still has its old size
+
+
 def needs_decision(snapshot: Snapshot, container: NRIContainer) -> bool:
     """Return whether the container's pod may get exclusive resources."""
     return snapshot.mode is not Mode.RELEASED and can_get_exclusive_resources(container.qos, snapshot.rules.managers)
@@ -79,10 +92,14 @@ def awaits_resize(snapshot: Snapshot, container: NRIContainer) -> bool:
     return needs_decision(snapshot, container) and has_other_cpu_request(record, container.name, container.cpu_millis)
 
 
-def is_placed(snapshot: Snapshot, uid: str) -> bool:
-    """Return whether the saved state has the pod, with all the exclusive resources that it needs."""
-    record = snapshot.state.pods.get(uid)
-    return record is not None and record.unplaced is None
+def _is_decided(snapshot: Snapshot, container: NRIContainer) -> bool:
+    return not needs_decision(snapshot, container) or has_allocation_decision(snapshot.state, container.pod_uid)
+
+
+def _is_pinned_by_spec(snapshot: Snapshot, container: NRIContainer, spec: Settings) -> bool:
+    """Return whether a sandboxed container has its exclusive CPUs in its spec, or needs none."""
+    wanted = exclusive_cgroup_settings(snapshot, to_container_cgroup(container))
+    return wanted is None or (wanted.cpus, wanted.mems) == (spec.cpus, spec.mems)
 
 
 class StartWaits:
@@ -92,9 +109,9 @@ class StartWaits:
         self._loop = loop
         self._counters = counters
         self._calls = BoundedCalls()
-        # These two keep a stuck loop from delaying every container of the node.
-        self._oldest: StartRequest | None = None  # the oldest unhandled request, or the newest if all are handled
-        self._overdue: Applied | None = None  # the last pass, if a container has waited in vain for the next
+        self._oldest: tuple[StartRequest, float] | None = None  # the first unhandled request, and its deadline
+
+    # --- the creation ---
 
     def wait_for_resize(self, container: NRIContainer, due: float) -> None:
         """Poll the pod sources until the container's new size is saved, or until `due`."""
@@ -106,128 +123,152 @@ class StartWaits:
             self._loop.wake()
             self._loop.progress.wait_for(is_saved, min(due, now + _POLL_SECONDS))
 
-    def wait_for_allocation(self, container: NRIContainer, deadlines: Deadlines) -> StartOutcome:
-        """Make the loop decide on the container's pod. Return as soon as an allocation is saved."""
-        key = to_container_cgroup(container)
+    def wait_for_allocation(self, container: NRIContainer, deadlines: Deadlines) -> None:
+        """Wait until the pod's allocation is saved, or the loop has found again that the pod cannot get one."""
+        uid = container.pod_uid
         self.wait_for_resize(container, deadlines.resize)
-        request = StartRequest(key, container.pod, deadlines.loop, pin=False)
-        self._ask_loop(request, deadlines, lambda: is_placed(self._loop.get_snapshot(), key.pod))
-        snapshot = self._loop.get_snapshot()
-        if has_allocation_decision(snapshot.state, key.pod):
-            return start_outcome(snapshot, key)
-        return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
+        self._wait_for_decision(container, deadlines, lambda: is_placed(self._loop.get_snapshot().state, uid))
 
     def wait_for_pod_cpus(self, container: NRIContainer, cpus: CPUSet, deadlines: Deadlines) -> None:
         """Wait for the loop's pass if the pod's cgroup lacks the CPUs of a new spec. cgroup v1 would reject that spec."""
         writer = self._loop.writer
         with suppress(CgroupError):
             if writer is not None and not cpus <= writer.read_pod_cpus(container.pod_uid):
-                self._wait_for_neighbors(StartRequest(to_container_cgroup(container), container.pod, deadlines.loop))
+                self._wait_for_room(container, deadlines)
 
     def wait_for_host(self, container: NRIContainer, deadlines: Deadlines) -> None:
         """Give host isolation half of the remaining time to leave the exclusive CPUs of the container's pod."""
         cpus = self._loop.get_snapshot().state.grants.cpu.held_by(container.pod_uid)
         self._loop.wait_for_host(cpus, (deadlines.loop - time.monotonic()) / 2)
 
-    def pin(
-        self, container: NRIContainer, deadlines: Deadlines, added: AddedCPUs, spec: Settings | None
-    ) -> StartOutcome:
-        """Apply the settings of a container whose program is about to begin.
+    # --- the start ---
+
+    def pin(self, container: NRIContainer, deadlines: Deadlines, added: AddedCPUs, spec: Settings | None) -> Start:
+        """Wait for the loop, and then write the cgroup of a container whose program is about to begin.
 
         spec: the settings that a sandboxed container got in its spec; None for other containers.
         """
-        key = to_container_cgroup(container)
         self.wait_for_resize(container, deadlines.resize)
-        may_be_exclusive = needs_decision(self._loop.get_snapshot(), container)
-        request = StartRequest(key, container.pod, deadlines.loop, needs_decision=may_be_exclusive, spec=spec)
-        outcome = None
-        if self._is_decided(request) and spec is None and not self._must_be_counted(request):
-            self._wait_for_neighbors(request)
-            outcome = self._write_cgroup(request, deadlines, added, is_last_resort=False)
-        outcome = outcome or self._ask_loop(request, deadlines)
-        # The loop confines the container of an unknown pod to the shared pool, but only once it has seen the request.
-        if outcome is None and (self._is_decided(request) or (spec is None and not request.pod_unknown)):
-            outcome = self._write_cgroup(request, deadlines, added, is_last_resort=True)
-        if outcome is None:
-            return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
-        if outcome is StartOutcome.PINNED:
+        self._wait_for_room(container, deadlines)
+        write = partial(self._write_cgroup, container, deadlines, added, spec)
+        # Most pods are ready now. Otherwise the loop gets the rest of the wait, because only it may save or call systemd.
+        is_ready = spec is None and not self._must_be_counted(container)
+        if not is_ready or (start := write(has_asked_loop=False)).outcome is StartOutcome.FAILED:
+            request = self._build_request(container, check_cgroups=True)
+            self._ask_loop(request, deadlines, request.handled.done)
+            start = write(has_asked_loop=True)
+        if start.outcome is StartOutcome.PINNED:
             self.wait_for_host(container, deadlines)
-        if not self._has_room(request) or self._must_be_counted(request):
+        if not start.why_unpinned and (not self._has_room(container) or self._must_be_counted(container)):
             self._counters.add("pinfold_starts_before_neighbors_total")
-            facts = {"pod": container.pod, "container": container.name, "why": "the reconcile loop is busy"}
+            why = self._loop.describe_save_delay() or _BUSY_LOOP
+            facts = {"pod": container.pod, "container": container.name, "why": why}
             log_event(_log, logging.WARNING, "a container starts before its neighbors have moved", **facts)
-        return outcome
+        return start
 
-    def _is_decided(self, request: StartRequest) -> bool:
-        state = self._loop.get_snapshot().state
-        return not request.needs_decision or has_allocation_decision(state, request.container.pod)
-
-    def _must_be_counted(self, request: StartRequest) -> bool:
-        """Return whether the loop has yet to save this start, and to widen the pods whose memory the container could take."""
-        key = request.container
-        target = self._loop.get_snapshot().enforcement_target
-        return request.needs_decision and target.counts_once_started(key.pod, key.container)
-
-    def _has_room(self, request: StartRequest) -> bool:
-        key = request.container
-        target = self._loop.get_snapshot().enforcement_target
-        return not request.needs_decision or self._loop.progress.applied.has_made_room(target, key.pod, key.container)
-
-    def _wait_for_neighbors(self, request: StartRequest) -> None:
-        progress = self._loop.progress
-        applied = progress.applied
-        if applied is not self._overdue and not progress.wait_for(partial(self._has_room, request), request.due):
-            self._overdue = applied
+    def judge(self, snapshot: Snapshot, container: NRIContainer) -> Start:
+        """Return how a container starts with the settings of this snapshot, and what has kept it from its allocation."""
+        is_before_resize = awaits_resize(snapshot, container)
+        if _is_decided(snapshot, container) and not is_before_resize:
+            return Start(start_outcome(snapshot, to_container_cgroup(container)))
+        record = snapshot.state.pods.get(container.pod_uid)
+        listed = self._loop.find_pod(container.pod_uid)
+        if listed is None:
+            why = "no pod source has reported the pod yet"
+        elif record and has_other_cpu_request(replace(record, pod=listed.pod), container.name, container.cpu_millis):
+            why = "no pod source has reported the pod's resize yet"
+        elif record and record.unplaced and not is_before_resize:
+            why = self._loop.describe_save_delay() or record.unplaced.message
+        else:
+            why = self._loop.describe_save_delay() or _BUSY_LOOP
+        return Start(
+            StartOutcome.UNKNOWN if is_before_resize or not listed else StartOutcome.LATE, why, is_before_resize
+        )
 
     def _write_cgroup(
-        self, request: StartRequest, deadlines: Deadlines, added: AddedCPUs, *, is_last_resort: bool
-    ) -> StartOutcome | None:
-        """Write the container's cgroup. Without a decision, it gets the shared pool.
-
-        Return None in that case, to leave the cgroup to the loop, or if the write is still blocked.
-        """
-        key = request.container
-        writer = self._loop.writer
-        is_decided = self._is_decided(request)
+        self,
+        container: NRIContainer,
+        deadlines: Deadlines,
+        added: AddedCPUs,
+        spec: Settings | None,
+        *,
+        has_asked_loop: bool,
+    ) -> Start:
+        """Write the container's cgroup from the latest snapshot, and make the loop check its pod afterward."""
         snapshot = self._loop.get_snapshot()
-        if snapshot.mode is Mode.RELEASED or is_pinned_by_spec(snapshot, request):
-            return start_outcome(snapshot, key)
-        if writer is None:
-            return None
-        check = StartRequest(key, request.pod, 0.0, needs_decision=not is_decided)
+        start = self.judge(snapshot, container)
+        writer = self._loop.writer
+        if snapshot.mode is Mode.RELEASED or writer is None:
+            return start
+        check = self._build_request(container, check_cgroups=True)
         try:
-            plan = writer.plan(snapshot.enforcement_target, self._loop.progress.applied, added, key)
-            if plan.is_last_resort and not is_last_resort:
-                return None
+            plan = writer.plan(snapshot.enforcement_target, self._loop.progress.applied, added, check.container)
+            if plan.needs_loop and not (has_asked_loop or start.why_unpinned):
+                return Start(StartOutcome.FAILED, "the cgroup of its pod is not ready")
             if plan.writes:
-                call = self._calls.start_call("start", partial(writer.write, plan))
+                call = self._calls.start_call(container.id, partial(writer.write, plan))
                 try:
                     call.result.result(deadlines.write - time.monotonic())
                 finally:  # the loop may have saved a newer state by the time that the write ends
                     call.result.add_done_callback(lambda _: self._loop.submit(check))
-            elif request.needs_decision and is_decided:  # the pod's quota is removed only once a container exists
+            elif check.decide:  # the pod's quota is removed only once a container exists
                 self._loop.submit(check)
         except TimeoutError:
-            return None
+            failure = Start(StartOutcome.LATE, "timed out waiting for a write to its cgroup")
         except CgroupError as error:
-            if not is_last_resort or not is_decided:
-                return None
-            facts = {"pod": request.pod, "container": key.container, "why": error}
-            log_event(_log, logging.WARNING, "a container starts unpinned", **facts)
-            return StartOutcome.FAILED
-        return start_outcome(snapshot, key) if is_decided else None
+            if (
+                isinstance(error, CgroupGoneError)
+                and spec is not None
+                and _is_pinned_by_spec(snapshot, container, spec)
+            ):
+                return start
+            failure = Start(StartOutcome.FAILED, str(error))
+        else:
+            return start
+        if start.why_unpinned:
+            return replace(start, why_unpinned=f"{start.why_unpinned}; {failure.why_unpinned}")
+        return failure
 
-    def _ask_loop(
-        self, request: StartRequest, deadlines: Deadlines, is_needless: Callable[[], bool] = lambda: False
-    ) -> StartOutcome | None:
-        """Submit a request, and return the response; None if there is none in time, or once it `is_needless`."""
-        oldest = self._oldest
-        if oldest is None or oldest.pod_unknown or oldest.response.done():
-            self._oldest = request
-        elif deadlines.began - oldest.due > deadlines.loop - deadlines.began:  # overdue by another full wait
-            return None
-        response = request.response
-        response.add_done_callback(lambda _: self._loop.progress.notify())
+    # --- the loop ---
+
+    def _must_be_counted(self, container: NRIContainer) -> bool:
+        """Return whether the loop has yet to save this start, and to widen the pods whose memory the container could take."""
+        snapshot = self._loop.get_snapshot()
+        target = snapshot.enforcement_target
+        return needs_decision(snapshot, container) and target.counts_once_started(container.pod_uid, container.name)
+
+    def _has_room(self, container: NRIContainer) -> bool:
+        """Return whether the decision on the pod is saved, and its neighbors have moved."""
+        snapshot = self._loop.get_snapshot()
+        if not needs_decision(snapshot, container):
+            return True
+        applied = self._loop.progress.applied
+        has_made_room = applied.has_made_room(snapshot.enforcement_target, container.pod_uid, container.name)
+        return has_made_room and _is_decided(snapshot, container)
+
+    def _wait_for_room(self, container: NRIContainer, deadlines: Deadlines) -> None:
+        if not self._has_room(container):
+            self._wait_for_decision(container, deadlines, partial(self._has_room, container))
+
+    def _wait_for_decision(self, container: NRIContainer, deadlines: Deadlines, is_ready: Callable[[], bool]) -> None:
+        """Wait until `is_ready`, or until the loop has decided on the pod and done what it can."""
+        request = self._build_request(container, check_cgroups=False)
+
+        def is_done() -> bool:
+            return is_ready() or (request.handled.done() and _is_decided(self._loop.get_snapshot(), container))
+
+        self._ask_loop(request, deadlines, is_done)
+
+    def _build_request(self, container: NRIContainer, *, check_cgroups: bool) -> StartRequest:
+        decide = needs_decision(self._loop.get_snapshot(), container)
+        return StartRequest(to_container_cgroup(container), decide=decide, check_cgroups=check_cgroups)
+
+    def _ask_loop(self, request: StartRequest, deadlines: Deadlines, is_done: Callable[[], bool]) -> None:
+        """Submit a request, and wait until `is_done` or the deadline. A stuck loop must not delay every container."""
+        if self._oldest is None or self._oldest[0].handled.done():
+            self._oldest = request, deadlines.loop
+        elif deadlines.began - self._oldest[1] > deadlines.loop - deadlines.began:  # overdue by another full wait
+            return
+        request.handled.add_done_callback(lambda _: self._loop.progress.notify())
         self._loop.submit(request)
-        self._loop.progress.wait_for(lambda: response.done() or is_needless(), request.due)
-        return response.result() if response.done() and not response.cancelled() else None
+        self._loop.progress.wait_for(lambda: is_done() or request.handled.cancelled(), deadlines.loop)

@@ -1,7 +1,8 @@
 """Writes the cgroup of a starting container without the reconcile loop, which may be busy.
 
 The cpuset is not put into the container's spec instead, because the runtime would repeat it in every resize, even after an
-uninstall. The loop checks the pod afterward. It also writes the pod's own cgroup, which may need a call to systemd.
+uninstall. The loop checks the pod afterward. It also writes the pod's own cgroup, which may need a call to systemd. If it has not
+done so in time, the gate adds the pod's exclusive CPUs there.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ from agent.policy.cgroups.settings import Settings, lacking
 
 @dataclass(frozen=True, slots=True)
 class StartPlan:
-    """The writes that give a new container its settings, parents first."""
+    """The writes that give a new container its settings."""
 
-    writes: Sequence[tuple[PurePosixPath, Settings]] = ()
+    writes: Sequence[tuple[PurePosixPath, Settings]] = ()  # of the container, and then of crun's child cgroup
+    pod_write: tuple[PurePosixPath, Settings] | None = None  # precedes them
+    could_lock_pod: bool = False  # whether they would do so without `pod_write`; see CpusetLockedError
     # The pod's cgroup lacks CPUs, or its memory may not fit. The loop does that better, so it gets the first chance.
-    is_last_resort: bool = False
+    needs_loop: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,33 +71,53 @@ class StartWriter:
         if key in interim:
             wanted = interim[key].settings
 
-        writes = []
+        pod_write = None
         available = pod.effective | seen.groups[key].effective  # these differ if the container is a cpuset partition
         is_confined = not cpus <= available
         if is_confined:
             own = intents.of(PodCgroup(key.pod)).own
             if pod.cpus and not own <= pod.cpus:
-                writes.append((pod_group, Settings(pod.cpus | own)))
+                pod_write = pod_group, Settings(pod.cpus | own)
             cpus &= available | own
         if wanted.cpus and not cpus:
             raise CgroupError(str(key), f"its pod's cgroup has none of the CPUs {wanted.cpus}")
+        writes = []
         for group in groups:
             missing = lacking(observed[group], replace(wanted, cpus=cpus or None))
             if missing:
                 writes.append((group, missing))
-        if writes and wanted.mems and cpus and not pod.cpus and self.hierarchy.children_block_parents():
-            writes.insert(0, (pod_group, Settings(pod.effective)))  # see CpusetLockedError
-        return StartPlan(writes, is_last_resort=is_confined or bool(interim))
+        could_lock_pod = (
+            bool(writes and wanted.mems and cpus and not pod.cpus) and self.hierarchy.children_block_parents()
+        )
+        if could_lock_pod:
+            pod_write = pod_group, Settings(pod.effective)
+        return StartPlan(writes, pod_write, could_lock_pod, needs_loop=is_confined or bool(interim))
 
     def write(self, plan: StartPlan) -> None:
-        """Perform the writes, and read them back. This can block in the kernel."""
-        write = self.hierarchy.write if self.units is None else self.units.write_directly
-        for group, settings in plan.writes:
-            with suppress(CpusetLockedError):  # such a pod has no cpuset, so it does not confine the container
-                write(group, settings)
+        """Perform the writes, and read them back. This can block in the kernel.
+
+        If the write to the pod fails, the container still gets what is safe without it, and that error is raised afterward.
+        """
+        try:
+            if plan.pod_write is not None:
+                self._write_all([plan.pod_write])
+        except CgroupError:
+            writes = plan.writes
+            if plan.could_lock_pod:
+                writes = [(group, replace(settings, mems=None)) for group, settings in writes]
+            with suppress(CgroupError):
+                self._write_all(writes)
+            raise
+        self._write_all(plan.writes)
         group, settings = plan.writes[-1]
         if lacking(self.hierarchy.observe(group, settings), settings):
             raise CgroupError(str(group), "the cgroup does not have the value that was written")
+
+    def _write_all(self, writes: Sequence[tuple[PurePosixPath, Settings]]) -> None:
+        write = self.hierarchy.write if self.units is None else self.units.write_directly
+        for group, settings in writes:
+            with suppress(CpusetLockedError):  # such a pod has no cpuset, so it does not confine the container
+                write(group, settings)
 
     def _runs_in_sandbox(self, group: PurePosixPath, pod_group: PurePosixPath) -> bool:
         """On cgroup v1, an agent outside the host's PID namespace sees no tasks at all, which proves nothing."""

@@ -10,6 +10,7 @@ allocation but no record, and gets the other resource from its cgroups.
 A cpuset is accepted as an allocation if the pod requests exactly that many exclusive CPUs, none of them is reserved or
 allocated, and no container of another pod may run on them. Containers that may use every CPU are ignored, because they
 were started without pinning. One example is the agent's container after the kubelet's static policy is disabled.
+So are those of unknown pods that have exactly the state's shared pool, which the start gate writes even if the state is outdated.
 """
 
 from __future__ import annotations
@@ -83,6 +84,7 @@ def recover(
     unknown = {uid for uid in running.containers if uid not in state.pods}
     if not unknown:
         return state, ()
+    running = _ignore_starts_in_pool(managers, state, running)
     # a state imported without the kubelet's pod list has allocations, but no pod records
     here = {*state.pods, *state.grants.holders}
     known = [each for each in with_uids(state, seen.wanted) if each.pod.uid in here]
@@ -134,6 +136,19 @@ def recover(
         manifest_uids={**before.state.manifest_uids, **uids},
     )
     return (state if after == state else after), tuple(decisions)
+
+
+def _ignore_starts_in_pool(managers: Managers, state: State, running: Running) -> Running:
+    """Count the containers of unknown pods that have the state's shared pool as not pinned.
+
+    That cpuset is no allocation, and does not show that other pods lack one: an outdated pool includes their exclusive CPUs.
+    """
+    containers = dict(running.containers)
+    for uid in containers.keys() - state.pods.keys():
+        for name, observed in running.containers[uid].items():
+            if observed.cpus == state.grants.cpu.default:
+                containers[uid] = {**containers[uid], name: replace(observed, cpus=managers.machine.topology.all)}
+    return replace(running, containers=containers)
 
 
 def _with_observed_preferences(managers: Managers, grants: Grants, running: RunningPod) -> Pod:

@@ -15,7 +15,6 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.model.state import CPUState, Grants, PodRecord, State
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.errors import CgroupGoneError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
@@ -91,11 +90,9 @@ def test_pinning_one_container_leaves_other_containers_unchanged(node: Node) -> 
     node.start_container(FIRST)
     node.start_container(SECOND, web)
     node.enforcement.set_kubelet_containers({SECOND: web})
-    settings = node.enforcement.pin_container(EnforcementTarget(HELD, ONLINE), FIRST, KEY)
-    assert (str(settings.cpus), node.cpus(FIRST)) == ("4-5", "4-5")
+    node.enforcement.pin_container(EnforcementTarget(HELD, ONLINE), FIRST, KEY)
+    assert node.cpus(FIRST) == "4-5"
     assert node.cpus(SECOND, web) == "0-7", "the next period does the others"
-    with pytest.raises(CgroupGoneError, match="no cgroup"):
-        node.enforcement.pin_container(EnforcementTarget(HELD, ONLINE), "d" * 64, KEY)
 
 
 def test_offline_cpus_are_not_written_or_reported_as_drift(node: Node) -> None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 import threading
-import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,13 +14,15 @@ import pytest
 
 from agent.formats.protocols.nri import Event, NRIError
 from agent.model.pod import QOSClass
+from agent.node.state import file_names
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.managers import start
 from agent.proto import nri_v1alpha1_pb2 as nri
+from tests.daemon.simulation import Disk
 from tests.policy.nodes import machine, managers, pod
 from tests.policy.nodes import managers as managers_of
 from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
-from tests.support.start_gate import ID, Node, gated, request
+from tests.support.start_gate import ID, Node, gated, list_causes, request
 from tests.support.state_managers import rules
 from tests.support.waiting import wait_until
 
@@ -138,7 +141,6 @@ def test_container_start_waits_until_pod_is_listed(node: Node) -> None:
     runtime.start()
     wait_until(node.kubelet.refreshed.is_set)
     assert runtime.is_alive()
-    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7", "in case the deadline passes"
     node.kubelet.pods.append(pod("new", cpu="1"))
     node.inbox.notify()
     runtime.join()
@@ -152,7 +154,7 @@ def test_container_starts_even_if_its_cgroup_cannot_be_written(node: Node, caplo
     assert "a container starts unpinned" in caplog.text
 
 
-def test_at_most_two_starts_wait_while_reconcile_loop_is_stuck(tmp_path: Path) -> None:
+def test_at_most_two_starts_wait_while_reconcile_loop_is_stuck(tmp_path, caplog):
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.kubelet.pods.append(pod("new", cpu="1"))
@@ -160,22 +162,22 @@ def test_at_most_two_starts_wait_while_reconcile_loop_is_stuck(tmp_path: Path) -
         for _ in range(4):
             node.runtime.call("StartContainer", request("new"))
         assert node.started() == {"late": 4}
-        assert len([each for each in node.requests if each.due]) <= 2  # nothing waits for the check of a write
+        assert set(list_causes(caplog)) == {"the reconcile loop is busy or has failed; see `pinfold status`"}
+        assert (
+            len([each for each in node.requests if not each.check_cgroups]) <= 2
+        )  # nothing waits for the check of a write
         node.kubelet.free.set()
         wait_until(lambda: "new/app" in node.cgroups.pinned)
         node.runtime.call("StartContainer", request("new"))
         assert "pinned" in node.started()
 
 
-def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> None:
-    with gated(tmp_path, wait=0.3) as node:
+def test_container_of_unlisted_pod_starts_in_the_shared_pool_at_the_deadline(tmp_path, caplog):
+    with gated(tmp_path, wait=0.05) as node:
+        group = node.create_cgroup("stranger")
         node.runtime.call("StartContainer", request("stranger"))
-        assert node.started() == {"unknown": 1}
-        node.daemon.call("status", {})
-        node.kubelet.pods.append(pod("stranger", cpu="1"))
-        node.daemon.call("look", {})
-        node.daemon.call("status", {})
-        assert not node.requests[0].response.done(), "the expired request was dropped"
+        assert (node.started(), node.kernel.read(group / "cpuset.cpus.effective")) == ({"unknown": 1}, "0,2-7")
+        assert list_causes(caplog) == ["no pod source has reported the pod yet"]
 
 
 def test_pinned_pod_termination_wakes_reconcile_loop(node: Node) -> None:
@@ -314,8 +316,9 @@ def test_release_dry_run_does_not_affect_container_creation(tmp_path: Path, monk
 
 def test_start_deadline_is_at_most_half_of_runtime_request_timeout(tmp_path: Path) -> None:
     with gated(tmp_path, wait=3600) as node:
+        node.create_cgroup("db")
         node.runtime.call("StartContainer", request("db"))
-        assert node.requests[0].due <= time.monotonic() + 30
+        assert node.host_waits[0] <= 30 / 2  # the host gets half of what remains
 
 
 def test_container_is_not_counted_as_pinned_if_cgroup_write_has_no_effect(node: Node, monkeypatch) -> None:
@@ -323,6 +326,14 @@ def test_container_is_not_counted_as_pinned_if_cgroup_write_has_no_effect(node: 
     monkeypatch.setattr(node.kernel, "write", lambda path, text: None)
     node.runtime.call("StartContainer", request("db"))
     assert node.started() == {"failed": 1}
+
+
+def test_loop_writes_a_container_before_its_start_if_the_gate_cannot(node):
+    """Unlike the gate, the loop can go through systemd."""
+    group = node.create_cgroup("db")
+    node.kernel.fail["cpuset.cpus"] = errno.EPERM
+    node.runtime.call("StartContainer", request("db"))
+    assert (node.started(), node.kernel.read(group / "cpuset.cpus.effective")) == ({"pinned": 1}, "1")
 
 
 def test_container_memory_is_pinned_before_start_with_cpu_policy_none(tmp_path):
@@ -333,12 +344,54 @@ def test_container_memory_is_pinned_before_start_with_cpu_policy_none(tmp_path):
         assert node.kernel.read(group / "cpuset.mems.effective") == "0"
 
 
-def test_unknown_pod_is_not_pinned_while_state_is_unwritable(tmp_path):
-    with gated(tmp_path, wait=0.05) as node:
-        shutil.rmtree(tmp_path / "state")
-        (tmp_path / "state").touch()
-        node.list_pod(pod("other", cpu="1"))
-        node.create_cgroup("stranger")
-        node.runtime.call("StartContainer", request("stranger"))
-        node.daemon.call("status", {})
-        assert node.cgroups.pinned == []
+@pytest.mark.parametrize(
+    ("fault", "cause"), [("full", "No space left on device"), ("slow", "has not finished a write")]
+)
+def test_containers_start_in_the_shared_pool_while_the_state_cannot_be_saved(tmp_path, caplog, fault, cause):
+    disk = Disk()
+    with gated(tmp_path, wait=0.05, disk=disk) as node, ExitStack() as stack:
+        stack.callback(lambda: [write.set() for write in disk.blocked])
+        stack.callback(setattr, disk, "fault", "")
+        disk.fault = fault
+        node.kubelet.pods = [*node.kubelet.pods, pod("proxy", cpu="500m", side="100m")]
+        node.inbox.notify()
+        wait_until(lambda: disk.blocked or node.state_manager.write_error)
+        for name, cpus, instance in (("app", 0.5, ID), ("side", 0.1, "d" * 64)):
+            group = node.create_cgroup("proxy", instance=instance)
+            node.runtime.call("StartContainer", request("proxy", cpus, name=name, instance=instance))
+            assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
+        assert (node.started(), [cause in each for each in list_causes(caplog)]) == ({"late": 2}, [True, True])
+
+
+def test_running_pod_is_adopted_although_the_gate_has_written_an_outdated_pool(tmp_path):
+    """The agent falls back to a state that lacks `cache`, and cannot save. That state's pool has the CPUs of `cache`."""
+    with gated(tmp_path) as node:
+        node.list_pod(pod("cache", cpu="2"))
+    (tmp_path / "state" / file_names.STATE).write_text("damaged")
+    shutil.rmtree(node.kernel.root)
+    disk = Disk()
+    groups = {}
+
+    def prepare(node):
+        disk.fault = "full"
+        node.kubelet.pods += [pod("cache", cpu="2"), pod("proxy", cpu="500m")]
+        node.kubelet.instances = {"d" * 64: ContainerCgroup("cache", "app")}
+        groups["cache"] = node.create_cgroup("cache", instance="d" * 64)
+        node.kernel.write(groups["cache"] / "cpuset.cpus", "6-7")
+
+    with gated(tmp_path, wait=0.05, disk=disk, prepare=prepare) as node:
+        groups["proxy"] = node.create_cgroup("proxy")
+        node.runtime.call("StartContainer", request("proxy", 0.5))
+        debug = node.create_cgroup("cache", instance="e" * 64)
+        for method in (
+            "StartContainer",
+            "StopContainer",
+        ):  # the loop's check must leave the pod's other container alone
+            node.runtime.call(method, request("cache", 0, name="debug", instance="e" * 64))
+            node.daemon.call("look", {})
+        shutil.rmtree(debug)
+        assert node.kernel.read(groups["proxy"] / "cpuset.cpus") == "0,2-7"
+        disk.fault = ""
+        node.daemon.call("look", {})
+        cpus = {uid: node.kernel.read(group / "cpuset.cpus.effective") for uid, group in groups.items()}
+        assert cpus == {"cache": "6-7", "proxy": "0,2-5"}

@@ -158,14 +158,45 @@ def test_restarted_container_is_pinned_in_a_pod_whose_cpuset_is_locked(tmp_path)
         assert (cpus_of(node, group), node.started()) == ("1", {"pinned": 1})
 
 
+def test_container_gets_its_cpus_but_does_not_lock_its_pod_if_the_write_to_the_pod_fails(tmp_path):
+    with gated(tmp_path, rules(managers(MACHINE, memory_policy="Static")), wait=0.01) as node:
+        node.kernel.linux = (5, 10)
+        node.block_loop()
+        group = node.create_cgroup("db")
+        node.kernel.read_only = group.parent
+        node.runtime.call("StartContainer", request("db"))
+        assert (cpus_of(node, group), node.kernel.read(group / "cpuset.mems"), node.started()) == (
+            "1",
+            "",
+            {"failed": 1},
+        )
+        node.kernel.read_only = None
+        node.kubelet.free.set()
+        node.daemon.call("look", {})
+        assert (node.kernel.read(group / "cpuset.mems"), node.kernel.read(group.parent / "cpuset.cpus")) == ("0", "0-3")
+
+
+def test_container_of_an_unlisted_pod_is_reported_although_it_has_no_reserved_cpu(tmp_path):
+    """Its cpuset does not show that it started unpinned, because it differs from that of its pod."""
+    under = rules(managers(T8, options={"strict-cpu-reservation": "true"}))
+    with gated(tmp_path, under, wait=0.01) as node:
+        node.block_loop()
+        node.create_cgroup("new")
+        node.runtime.call("StartContainer", request("new"))
+        node.kubelet.pods = [*node.kubelet.pods, pod("new", cpu="1")]
+        node.kubelet.free.set()
+        node.daemon.call("look", {})
+        assert (node.started(), [event.reason for event in node.events]) == ({"unknown": 1}, ["StartedUnpinned"])
+
+
 @pytest.mark.parametrize(("cpus", "final", "reasons"), [(0.5, "0,2-7", []), (2, "2-3", ["StartedUnpinned"])])
 def test_container_without_a_decision_avoids_exclusive_cpus(tmp_path, cpus, final, reasons):
     with gated(tmp_path, wait=0.01) as node:
         node.block_loop()
         group = node.create_cgroup("new")
+        node.kubelet.pods = [*node.kubelet.pods, pod("new", cpu=str(cpus))]
         node.runtime.call("StartContainer", request("new", cpus))
         assert (cpus_of(node, group), node.started()) == ("0,2-7", {"late": 1})
-        node.kubelet.pods = [*node.kubelet.pods, pod("new", cpu=str(cpus))]
         node.kubelet.free.set()
         node.daemon.call("look", {})
         assert (cpus_of(node, group), [event.reason for event in node.events]) == (final, reasons)

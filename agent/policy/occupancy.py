@@ -33,7 +33,7 @@ from agent.model.pod import Pod, QOSClass, ResourceList, add
 from agent.model.podresources import NO_DEVICES, DeviceNodes, NodeDevices
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
-from agent.model.state import PodPhase, PodRecord, State
+from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.model.versions import ResizeRule
 from agent.policy.available import available, unrequested
 from agent.policy.cgroups.intents import has_slice
@@ -48,6 +48,7 @@ from agent.policy.memorymanager.tables import (
     cut,
     find_memory_groups,
 )
+from agent.policy.memorymanager.widened import add_mark
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import gpu_request, labeled_preemptibility, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
@@ -111,6 +112,7 @@ class OccupancyMaker:
         bound: tuple[BoundPod, ...] | None = None,
         devices: NodeDevices = NO_DEVICES,
         hugepages: FreeHugepages | None = None,
+        widened: Mapping[str, PodProblem] | None = None,
     ) -> Occupancy:
         """Build the node's occupancy report from a state. Entries of unchanged pods are reused from the previous report.
 
@@ -121,16 +123,19 @@ class OccupancyMaker:
         bound: the pods that are bound to this node, including terminated pods.
         devices: the devices that the kubelet reports for its device plugins.
         hugepages: the free hugepages that the kernel reports. Set only if admission checks them.
+        widened: the marks that are not saved, by UID; see `agent.policy.memorymanager.widened`.
         """
+        marks = widened or {}
         gates, machine, rule = managers.gates, managers.machine, managers.resize_rule
         splits = self._splits.bytes_by_pod(state.grants.memory, state.pods)
         groups = find_memory_groups(state.grants.memory)
 
         def build_entry(uid: str) -> PodOccupancy:
-            entry = _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin, rule)
+            record = add_mark(state.pods[uid], marks.get(uid))
+            entry = _pod_occupancy(record, state, gates, machine, splits.get(uid, {}), self._origin, rule)
             return _with_devices_and_memory_groups(entry, state, devices.pods.get(uid, {}), groups)
 
-        inputs = state.pods, splits, devices.pods, *state.grants.allocation_maps
+        inputs = state.pods, marks, splits, devices.pods, *state.grants.allocation_maps
         pods = self._pods.update(build_entry, *inputs, context=(gates, machine, groups, rule))
         totals = self._totals.update(pods)
         most = unrequested(capacity, totals, len(pods))

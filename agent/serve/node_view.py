@@ -148,7 +148,7 @@ class NodeView(AgentRuntimeStatus):
     ) -> Occupancy:
         """Build the occupancy report for this snapshot of the node."""
         report = maker.report(
-            self.marked_state,
+            self.state,
             self.managers,
             self.capacity,
             now_seconds,
@@ -156,6 +156,7 @@ class NodeView(AgentRuntimeStatus):
             bound=bound_pods,
             devices=self.devices,
             hugepages=self.hugepages,
+            widened=self.widened,
         )
         epoch, generation = self.report_stamp or self.state.stamp
         return replace(report, epoch=epoch, generation=generation, pending=self.pending)

@@ -13,6 +13,7 @@ from agent.daemon.decide.state import LoopOptions, Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.features import Feature
 from agent.model.cpuset import union_of
+from agent.model.derived import reuse_equal_values
 from agent.model.pod import MEMORY
 from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.state import PodProblem
@@ -116,7 +117,8 @@ class MemoryWatch(Feature):
         self._next_sample_seconds = now_seconds + min(len(promises) * _INTERVAL_SECONDS_PER_POD, _MAX_INTERVAL_SECONDS)
 
     def check_containers(self, snapshot: Snapshot) -> None:
-        self._marks = find_widened_pods(snapshot.state, self._list_overflows(snapshot))
+        marks = find_widened_pods(snapshot.state, self._list_overflows(snapshot))
+        self._marks = reuse_equal_values(self._marks, marks)  # the reports rebuild each pod whose mark is a new object
         for event in self._list_events(snapshot):
             self._announce(event)
 

@@ -10,7 +10,6 @@ A pod that was deleted by force and has given up its allocation is not confined,
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -199,15 +198,16 @@ class _RunningPod:
     blocks: Mapping[str, Blocks]  # by the name of the `Owner`
 
     @cached_property
-    def limits(self) -> Mapping[str, Counter[str]]:
+    def limits(self) -> Mapping[tuple[str, str], int]:
         """The bytes by container ("" for the pod level) and resource. A limit is in force until its decrease is applied."""
-        limits: dict[str, Counter[str]] = {}
+        limits: dict[tuple[str, str], int] = {}
         for pod in filter(None, (self.record.pod, self.record.resize.actual)):
             parts = {container.name: container.resources for container in pod.containers}
-            parts[""] = pod.resources or ResourceRequirements()
+            if pod.resources is not None:
+                parts[""] = pod.resources
             for name, resources in parts.items():
-                sizes = Counter(requested({**resources.requests, **resources.limits}))
-                limits[name] = limits.get(name, Counter()) | sizes
+                for resource, size in requested({**resources.requests, **resources.limits}).items():
+                    limits[name, resource] = max(limits.get((name, resource), 0), size)
         return limits
 
     @cached_property
@@ -223,12 +223,12 @@ class _RunningPod:
         A finished init container counts too. Its files can remain in a memory-backed volume, and a new sandbox runs it again.
         """
         pod = self.record.pod
-        pod_limit = self.limits[""][resource]
+        pod_limit = self.limits.get(("", resource), 0)
         sizes = []
         for container in pod.containers:
             name = "" if "" in self.blocks else container.name
             if (pod.uid, name) in unconfined or nodes_of(self.blocks.get(name, ())) & nodes:
-                sizes.append((container.kind, self.limits[container.name][resource] or pod_limit))
+                sizes.append((container.kind, self.limits.get((container.name, resource)) or pod_limit))
         most = most_at_once(sizes)
         if pod_limit:
             most = min(most, pod_limit)

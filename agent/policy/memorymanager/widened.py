@@ -57,6 +57,10 @@ def _advise_on_causes(state: State, uids: Iterable[str]) -> str:
 
 def find_widened_pods(state: State, overflows: Mapping[Owner, Overflow]) -> dict[str, PodProblem]:
     """Return the marks by UID."""
+    by_cause = {}
+    for overflow in set(overflows.values()):
+        finding, remedy = describe_overflow(state, overflow)
+        by_cause[overflow] = PodProblem(MEMORY_NOT_CONFINED, f"the pod {finding}; {remedy}")
     marks = {}
     for (uid, name), overflow in overflows.items():
         record = state.pods.get(uid)
@@ -65,8 +69,7 @@ def find_widened_pods(state: State, overflows: Mapping[Owner, Overflow]) -> dict
         init = [container.name for container in record.pod.containers if container.kind is ContainerKind.INIT]
         is_explained = record.degraded is not None and overflow.causes <= {uid}
         if name not in init and not is_explained:
-            finding, remedy = describe_overflow(state, overflow)
-            marks[uid] = PodProblem(MEMORY_NOT_CONFINED, f"the pod {finding}; {remedy}")
+            marks[uid] = by_cause[overflow]
     return marks
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from agent.fleet.publish import StatusBuilder
+from agent.model.derived import find_changed_keys
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.serve.node_view import NodeSnapshots
 from tests.daemon.scripted_node import Node, iterate
@@ -158,6 +159,20 @@ class TestUnplacedPod:
         assert mems(node, self.db) == ["0"]
         node.runtime.call("StartContainer", request("new", instance="d" * 64))
         assert mems(node, self.db) == ["0-1"]
+
+    def test_next_arrival_does_not_rebuild_the_reports_of_its_widened_neighbors(self, node):
+        maker, builder = OccupancyMaker(NodeIdentity("node")), StatusBuilder(in_pod=False)
+
+        def publish():
+            view = self.views.read()[1]
+            assert {"db", "web"} <= view.widened.keys()
+            return view.build_report(maker, 0.0).pods, builder.build_annotations(view.state, STATIC, view, {}).pods
+
+        node.list_pod(self.NEW, running="app")
+        first = publish()
+        node.list_pod(pod("small", cpu="1", memory="64Mi"))
+        for before, after in zip(first, publish(), strict=True):
+            assert {"db", "web", "small"}.intersection(find_changed_keys(before, after)) == {"small"}
 
     def test_its_neighbors_get_a_mark_and_an_event_that_name_it(self, node):
         node.list_pod(self.NEW, running="app")

@@ -28,7 +28,7 @@ from agent.model.quantity import ZERO
 from agent.node.machine.capture import open_sample_machine, open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
-from agent.policy.managers import Managers, start, suggest_closest_numa_nodes, why_nothing_is_pinned
+from agent.policy.managers import Managers, start, suggest_closest_numa_nodes, suggest_spreading, why_nothing_is_pinned
 from agent.policy.topologymanager.options import TopologyScope
 from agent.setup.kubelet.settings import discover_kubelet, inherit_from_kubelet, load_with_kubelet_defaults
 from agent.setup.managers import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
@@ -185,6 +185,8 @@ def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Itera
         yield f"memory: {format_bytes(hugepages)} in hugepages, {format_bytes(allocatable)} allocatable"
     if suggestion := suggest_closest_numa_nodes(managers):
         yield f"note: {suggestion}"
+    if suggestion := suggest_spreading(managers):
+        yield f"note: pinned memory fills one NUMA node before the next, and leaves no room there for resizes; {suggestion}"
 
 
 def _describe_pod_level_scope(managers: Managers) -> str:

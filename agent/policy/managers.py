@@ -27,7 +27,9 @@ from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.static import MemoryManager
 from agent.policy.topologymanager.distances import numa_distances
 from agent.policy.topologymanager.options import (
+    ALLOCATION_STRATEGY,
     PREFER_CLOSEST,
+    AllocationStrategy,
     TopologyOptionError,
     TopologyPolicy,
     TopologyPolicyName,
@@ -291,12 +293,33 @@ def suggest_closest_numa_nodes(managers: Managers) -> str:
     distances = numa_distances(machine.numa_mask, machine.distances)
     if len({distances.total(node_mask(pair)) for pair in combinations(nodes, 2)}) < 2:
         return ""
-    # The map replaces one that is inherited from the kubelet config, so the other options are repeated.
-    entries = ", ".join(f"{name}: {quote(value)}" for name, value in {**options, PREFER_CLOSEST: "true"}.items())
     return (
         f"a socket has {most_nodes} NUMA nodes, and a new pod that needs several gets the lowest IDs, however far apart "
-        f"they are; to prefer the closest, set `topologyManagerPolicyOptions: {{{entries}}}` in pinfold's configuration"
+        f"they are; to prefer the closest, {_advise_topology_option(managers, PREFER_CLOSEST, 'true')}"
     )
+
+
+def suggest_spreading(managers: Managers) -> str:
+    """Return the advice to spread pods with pinned memory; "" if it would not help, or a strategy has been chosen.
+
+    A NUMA node without CPUs is always the least allocated, so spreading would send the memory of shared pods there.
+    """
+    machine = managers.machine
+    if managers.memory is None or managers.topology.name is not TopologyPolicyName.SINGLE_NUMA_NODE:
+        return ""
+    if ALLOCATION_STRATEGY in managers.config.topology_options:
+        return ""
+    if machine.nodes_with_memory.bit_count() < 2 or machine.nodes_with_memory & machine.incomplete_nodes:
+        return ""
+    advice = _advise_topology_option(managers, ALLOCATION_STRATEGY, AllocationStrategy.LEAST_ALLOCATED)
+    return f"to spread new pods over the NUMA nodes, {advice}"
+
+
+def _advise_topology_option(managers: Managers, name: str, value: str) -> str:
+    # The map replaces one that is inherited from the kubelet config, so the other options are repeated.
+    options = {**managers.config.topology_options, name: value}
+    entries = ", ".join(f"{key}: {quote(text)}" for key, text in options.items())
+    return f"set `topologyManagerPolicyOptions: {{{entries}}}` in pinfold's configuration"
 
 
 def isolcpus_warning(managers: Managers) -> Problem | Literal[""]:

@@ -1,4 +1,4 @@
-"""`pinfold config check` suggests prefer-closest-numa-nodes where that option helps."""
+"""`pinfold config check` suggests options of the topology policy where they help."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ import pytest
 import yaml
 
 from agent.model.cpuset import CPUSet
+from agent.model.state import nodes_of
 from agent.policy.cpumanager.static import numa_nodes_of
-from agent.policy.managers import ManagerConfig, start, suggest_closest_numa_nodes
+from agent.policy.managers import ManagerConfig, start, suggest_closest_numa_nodes, suggest_spreading
 from tests.commands.explaining import run  # noqa: F401 - a fixture
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.policy.cpu_machines import regular
-from tests.support.nodes import admitted, machine, named
+from tests.support.nodes import GIB, admitted, machine, named
 from tests.support.pods import guaranteed
 
 OPTION = "prefer-closest-numa-nodes"
@@ -82,3 +83,55 @@ def test_suggestion_is_a_note_that_ends_when_it_is_followed(run, tmp_path):  # n
         return out
 
     assert OPTION not in check(config | read_setting(check(config)))
+
+
+STRATEGY = "numa-allocation-strategy"
+TWO_NODES = machine(regular(16, sockets=2, numa=2))
+PINNED_MEMORY = replace(
+    CONFIG, topology_policy="single-numa-node", memory_policy="Static", reserved_memory={0: {"memory": GIB}}
+)
+
+
+def test_following_the_suggestion_spreads_pinned_memory():
+    def count_nodes(config):
+        grants = admitted(start(TWO_NODES, config), *(named(name, guaranteed("500m", "8Gi")) for name in "ab"))
+        return len({nodes_of(blocks["app"]) for blocks in grants.memory.entries.values()})
+
+    config = replace(PINNED_MEMORY, topology_options={"numa-score-weights": "cpu=3"})
+    (options,) = read_setting(suggest_spreading(start(TWO_NODES, config))).values()
+    assert options == {**config.topology_options, STRATEGY: "least-allocated"}
+    assert (count_nodes(config), count_nodes(replace(config, topology_options=options))) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("hardware", "changes"),
+    [
+        pytest.param(TWO_NODES, {"memory_policy": "None"}, id="no pinned memory"),
+        pytest.param(TWO_NODES, {"topology_policy": "best-effort"}, id="best-effort"),
+        pytest.param(TWO_NODES, {"topology_options": {STRATEGY: "none"}}, id="default chosen"),
+        pytest.param(TWO_NODES, {"topology_options": {STRATEGY: "most-allocated"}}, id="packing chosen"),
+        pytest.param(machine(regular(16)), {}, id="one NUMA node"),
+        pytest.param(replace(CLUSTERED, topology=regular(16, numa=2)), {}, id="memory without CPUs"),
+        pytest.param(
+            replace(TWO_NODES, numa_memory={0: {"memory": 64 * GIB}, 1: {"memory": 0}}), {}, id="one node with memory"
+        ),
+    ],
+)
+def test_spreading_is_not_suggested_if_a_strategy_is_set_or_it_cannot_help(hardware, changes):
+    assert not suggest_spreading(start(hardware, replace(PINNED_MEMORY, **changes)))
+
+
+def test_suggestion_of_spreading_is_a_note_that_ends_when_it_is_followed(run, tmp_path):  # noqa: F811
+    config = {
+        "topologyManagerPolicy": "single-numa-node",
+        "memoryManagerPolicy": "Static",
+        "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100Mi"}}],
+    }
+
+    def check(values):
+        (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
+        status, out, err = run("config", "check", "--config", tmp_path / "config.yaml", "--sample")
+        assert (status, err) == (0, "")
+        return out
+
+    assert STRATEGY not in check(config | read_setting(check(config)))

@@ -101,7 +101,10 @@ class Kubelet:
     # --- the start ---
 
     def list_start_errors(self):
-        limit = int(self.settings.get("topologyManagerPolicyOptions", {}).get("max-allowable-numa-nodes", 8))
+        topology_options = self.settings.get("topologyManagerPolicyOptions", {})
+        limit = int(topology_options.get("max-allowable-numa-nodes", 8))
+        has_alpha_gate = self.settings.get("featureGates", {}).get("TopologyManagerPolicyAlphaOptions", False)
+        accepts_strategy = self.policy == "none" or (self.minor >= 38 and has_alpha_gate)
         held = set()
         for cpusets in self.cpu.get("entries", {}).values():
             held.update(*map(parse_cpus, cpusets.values()))
@@ -112,6 +115,7 @@ class Kubelet:
         checks = {
             "reserved CPUs and cgroups": not (self.settings.get("reservedSystemCPUs") and reserved_cgroup),
             "too many NUMA nodes": self.policy == "none" or len(self.machine.numa_nodes) <= limit,
+            "unknown topology option": accepts_strategy or "numa-allocation-strategy" not in topology_options,
             "another CPU policy": self.cpu["policyName"] == self.settings.get("cpuManagerPolicy"),
             "another memory policy": self.memory["policyName"] == self.settings.get("memoryManagerPolicy", "None"),
             "incompatible option": not ("align-by-socket" in self.options and self.policy == "single-numa-node"),

@@ -65,6 +65,16 @@ def check_rollback(node, minor=36):
     return weakened
 
 
+@pytest.mark.parametrize("minor", [36, 37, 38])
+def test_spreading_is_passed_only_to_a_kubelet_that_has_the_option(minor):
+    spreading = {"topologyManagerPolicyOptions": {"numa-allocation-strategy": "least-allocated"}}
+    node = run(SINGLE | POD_SCOPE | MEMORY | spreading, pinned("db", 4), pinned("web", "500m"))
+    assert check_rollback(node, minor) == {}
+    settings, has_option = node.plan(minor).settings, minor >= 38
+    assert (spreading.items() <= settings.values.items()) == has_option
+    assert any("numa-allocation-strategy, so it is omitted" in text for text in settings.warnings) != has_option
+
+
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("name", CASES)
 def test_only_the_settings_that_would_harm_a_pod_are_weakened(name):

@@ -21,6 +21,7 @@ from agent.node.cgroups.hugetlb import read_hugepage_usage
 from agent.node.cgroups.usage import read_oom_events, read_resident_memory
 from agent.node.machine.numa import read_available_memory
 from agent.node.state.mode import Mode
+from agent.policy.managers import suggest_spreading
 from agent.policy.memorymanager.overflow import Overflow, Owner, is_released_early
 from agent.policy.memorymanager.shortage import (
     Available,
@@ -132,7 +133,8 @@ class MemoryWatch(Feature):
         state = snapshot.state
         for pool, shortage in self._shortages.items():
             if names := list_pod_names(state, shortage.uids):
-                yield describe_shortage(pool, shortage.missing_bytes, format_pods(names)).with_pods(names)
+                spreading = suggest_spreading(snapshot.rules.managers)
+                yield describe_shortage(pool, shortage.missing_bytes, format_pods(names), spreading).with_pods(names)
         for uid in self._kills.killed_seconds:
             if (reading := self._kills.readings[uid]).is_below_limit:
                 yield reading.describe_oom_kills()

@@ -122,8 +122,11 @@ def update_shortages(
     return shortages
 
 
-def describe_shortage(pool: Pool, missing_bytes: int, pods: str) -> Problem:
-    """Describe a shortage and its remedy."""
+def describe_shortage(pool: Pool, missing_bytes: int, pods: str, spreading: str = "") -> Problem:
+    """Describe a shortage and its remedy.
+
+    spreading: the result of `suggest_spreading`.
+    """
     nodes, resource = pool
     lack = (
         f"{format_numa_nodes(nodes)} cannot provide {format_bytes(missing_bytes)} of the {resource} allocated to {pods}"
@@ -131,8 +134,7 @@ def describe_shortage(pool: Pool, missing_bytes: int, pods: str) -> Problem:
     if resource != MEMORY:
         remedy = "stop the other programs that use them, or add hugepages there"
         return advise(f"{lack}: too few free hugepages", remedy, ProblemKind.MEMORY)
-    return advise(
-        f"{lack}, which risks an OOM kill below the limit",
-        "limit or move the processes without pinned memory, or cover them with reservedMemory",
-        ProblemKind.MEMORY,
-    )
+    remedy = "limit or move the processes without pinned memory, or cover them with reservedMemory"
+    if spreading:
+        remedy += f"; {spreading}"
+    return advise(f"{lack}, which risks an OOM kill below the limit", remedy, ProblemKind.MEMORY)

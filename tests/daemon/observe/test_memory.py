@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from agent.daemon.observe.memory import MemoryWatch
 from agent.formats.results.status import select_problems
 from agent.model.problems import ProblemKind
+from agent.policy.managers import start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.serve.control import ControlServer
 from tests.daemon.scripted_node import Node
@@ -54,6 +57,15 @@ def test_full_numa_node_is_a_problem_that_changes_neither_readiness_nor_admissio
         node.list_pod("new", app="1")
         assert node.status()["ready"]
         assert node.manager.state.grants.memory.entries["new"]["app"][0].nodes == 0b01
+
+
+@pytest.mark.parametrize("options", [{}, {"numa-allocation-strategy": "least-allocated"}], ids=["packed", "spread"])
+def test_full_numa_node_suggests_spreading_unless_it_is_configured(node, container, options):
+    write_usage(container.parent, 24, 0)
+    write_meminfo(node.folder, 0, free_mib=10)
+    with node.agent(managers=start(MACHINE, replace(STATIC.config, topology_options=options))):
+        wait_for_problem(node, "NUMA node 0 cannot provide")
+        assert ('{numa-allocation-strategy: "least-allocated"}' in problems(node)) == (not options)
 
 
 def test_pods_are_read_early_only_if_their_numa_node_seems_to_have_filled_up(node, container):

@@ -6,12 +6,14 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from agent.commands.environment import SOCKET_VARIABLE
 from agent.commands.output import print_line
+from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError
 from agent.file_types import exists
 from agent.serve.control_client import CONTROL_SOCKET
@@ -23,6 +25,7 @@ NODE_NAME = "node.sock"
 CONFIG_NAME = "config.yaml"
 SETTINGS_NAME = "config.d/directory.yaml"
 LINKED_CONFIG_NAME = "linked-config/config.yaml"  # exists while the agent there uses --config
+_SOCKET_KEY = "control.socket"
 _LINK_PATTERN = "directory*"  # up to 0.4.0, the only link was `directory`
 
 
@@ -32,6 +35,33 @@ def find_control_socket() -> Path:
         return CONTROL_SOCKET
     directory = find_agent_directory()
     return directory / CONTROL_NAME if directory is not None else _read_configured_socket_path()
+
+
+def read_control_socket(config: Path | None, overrides: Mapping[str, Any]) -> Path:
+    """Return the control socket of a configuration's agent, whether or not it runs.
+
+    An agent keeps running while its files are invalid, so such files are accepted if they leave no doubt about the socket.
+    Raises ConfigError otherwise.
+    """
+    from agent.config.load import DEFAULT_PATH, load
+    from agent.config.single_keys import read_keys
+    from agent.config.yaml_file import ConfigError
+
+    try:
+        return Path(load(config, overrides).config.control.socket)
+    except ConfigError:
+        path = (config or DEFAULT_PATH).absolute()
+        default = str(CONTROL_SOCKET) if path == DEFAULT_PATH else None
+        named = {**read_keys(path, [_SOCKET_KEY]), **overrides}.get(_SOCKET_KEY, default)
+        if not (isinstance(named, str) and Path(named).is_absolute() and os.path.lexists(path)):
+            raise
+        return Path(named)
+
+
+def name_trial_agent() -> None:
+    """Print a note if the default agent is a trial agent. Call it before a change for which the user has selected no agent."""
+    if not os.environ.get(SOCKET_VARIABLE) and (directory := _select_agent_directory(CONTROL_SOCKET)) is not None:
+        print_line(unwrapped(f"note: using the trial agent in {directory}"), err=True)
 
 
 def find_podresources_socket() -> Path:

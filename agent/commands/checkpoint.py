@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from agent.commands.agent_discovery import find_config
+from agent.commands.agent_discovery import find_config, name_trial_agent
 from agent.commands.group import CommandGroup
 from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
@@ -166,6 +166,8 @@ def repair_command(
     """
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply are mutually exclusive")
+    if apply_ and config is None and not parse_config_overrides(flags).keys() & _LOCATION_KEYS:
+        name_trial_agent()
     steps = None
     if root is None and not _has_config_overrides(flags):
         steps = _repair_via_agent(config, flags, apply_=apply_)

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from agent.commands.options import add_socket_option
+from agent.commands.options import add_socket_option, select_agent_to_change
 from agent.commands.output import print_lines
 from agent.daemon.config_watch import DIFFERS
 from agent.process.own_pod import hint_for_deployment
@@ -30,7 +30,7 @@ def reload(socket: Path) -> int:
     Example:
       pinfold config reload
     """
-    client = ControlClient(socket)
+    client = ControlClient(select_agent_to_change(socket))
     before: Status = {}
     with suppress(RemoteError):  # a reload may be what the agent needs
         before = client.call("status", {})

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
-from agent.commands.agent_discovery import find_control_socket
+from agent.commands.agent_discovery import find_control_socket, name_trial_agent, read_control_socket
 from agent.commands.environment import SOCKET_VARIABLE
 
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -37,6 +38,21 @@ def add_socket_option(function: _F) -> _F:
         default=find_control_socket,
         help=f"The agent's control socket.  [default: ${SOCKET_VARIABLE}, or auto-detected]",
     )(function)
+
+
+def select_agent_to_change(socket: Path, config: Path | None = None, flags: tuple[str, ...] = ()) -> Path:
+    """Return the control socket for a command that changes an agent, given the values of its options.
+
+    `--socket` and PINFOLD_SOCKET come first, then the socket of `--config` or `--set`, and then the detected agent.
+    Raises ConfigError.
+    """
+    if click.get_current_context().get_parameter_source("socket") is not ParameterSource.DEFAULT:
+        return socket
+    overrides = parse_config_overrides(flags)
+    if config is not None or any(key.partition(".")[0] == "control" for key in overrides):
+        return read_control_socket(config, overrides)
+    name_trial_agent()
+    return socket
 
 
 def add_namespace_option(function: _F) -> _F:

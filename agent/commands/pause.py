@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from agent.commands.options import add_socket_option
+from agent.commands.options import add_socket_option, select_agent_to_change
 from agent.commands.output import print_line
 from agent.model.plurals import format_count
 from agent.serve.control_client import ControlClient, RemoteError
@@ -30,7 +30,7 @@ def command(off: bool, socket: Path) -> int:
       pinfold pause
       pinfold pause --off
     """
-    client = ControlClient(socket)
+    client = ControlClient(select_agent_to_change(socket))
     before = _read_status(client)
     client.call("pause", {"on": not off})
     print_line("; ".join(_describe_resumption(before, _read_status(client))) if off else _describe_pause(before))

@@ -15,7 +15,7 @@ import click
 import yaml
 
 from agent.commands.agent_discovery import find_config
-from agent.commands.options import add_socket_option
+from agent.commands.options import add_socket_option, select_agent_to_change
 from agent.commands.output import print_line
 from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
 from agent.display.table import describe_granted
@@ -187,7 +187,7 @@ def pin(
     if container and not name.strip():
         raise click.BadParameter("the container name is empty", param_hint="NAME")
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
-    clients = _create_host_clients(socket)
+    clients = _create_host_clients(select_agent_to_change(socket))
     for line in pin_workload(
         clients, name, sizes, container=container, queue=queue, preemptible=preemptible, preferences=preferences
     ):
@@ -210,7 +210,8 @@ def unpin(name: str, container: bool, socket: Path) -> int:
       pinfold unpin redis-server.service && systemctl restart redis-server
       pinfold unpin --container shop
     """
-    for line in unpin_workload(_create_host_clients(socket), name, container=container):
+    clients = _create_host_clients(select_agent_to_change(socket))
+    for line in unpin_workload(clients, name, container=container):
         print_line(line)
     return 0
 

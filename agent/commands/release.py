@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from agent.commands.agent_discovery import find_config
-from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
+from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides, select_agent_to_change
 from agent.commands.output import print_result
 from agent.errors import AgentError, BadInputError
 from agent.file_types import is_dir
@@ -39,11 +39,14 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
     Evicted services are started. The exit status is 1 if a cgroup could not be written. To remove pinfold and its pins from
     a host, use `pinfold uninstall`.
 
+    With --config, the command acts on that file's agent, unless --socket or PINFOLD_SOCKET names another.
+
     \b
     Examples:
       pinfold release --plan
       systemctl disable --now pinfold && pinfold release --apply
     """
+    socket = select_agent_to_change(socket, config, flags)
     try:
         result = _release_with_agent(ControlClient(socket), apply=mode == "apply")
     except AgentNotRunningError:

@@ -33,6 +33,7 @@ from agent.commands.run_directory import (
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.model.cpuset import CPUSet
+from agent.serve.control_client import ControlClient
 from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE
 from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
 from tests.support.forked import PINFOLD, run_pinfold, start_process
@@ -270,3 +271,49 @@ def test_sample_machine_needs_a_directory_of_its_own(arguments, message, tmp_pat
     with pytest.raises(SystemExit) as ended:
         main(["run", "--sample", *arguments])
     assert (ended.value.code, message in capsys.readouterr().err) == (2, True)
+
+
+def list_released(*directories: Path) -> list[bool]:
+    return [ControlClient(each / "control.sock").call("status", {})["released"] for each in directories]
+
+
+def test_release_acts_on_the_agent_of_the_given_configuration(directory: Path, tmp_path: Path) -> None:
+    with sample_agent(directory), sample_agent(tmp_path / "newer"):
+        done = run_pinfold("release", "--apply", "--config", directory / "config.yaml")
+        assert (done.returncode, done.stderr, list_released(directory, tmp_path / "newer")) == (0, "", [True, False])
+
+
+@pytest.mark.long(light=True)
+def test_release_never_falls_back_to_a_trial_agent(directory: Path, tmp_path: Path, monkeypatch) -> None:
+    stopped = tmp_path / "stopped"
+    config = prepare_directory(stopped, CPUSet.parse("0"))
+    write_settings(stopped, build_directory_settings(stopped) | unpack_sample_machine(stopped))
+    (stopped / "state").mkdir()
+    (tmp_path / "invalid.yaml").write_text("contrl: {socket: control.sock}")
+    with sample_agent(directory):
+        assert run_pinfold("release", "--apply", "--config", config).returncode == 0
+        assert (stopped / "state/mode").exists()
+        for name in ("invalid.yaml", "missing.yaml"):
+            assert run_pinfold("release", "--apply", "--config", tmp_path / name).returncode == 2
+        assert list_released(directory) == [False]
+        monkeypatch.setenv("PINFOLD_SOCKET", str(directory / "control.sock"))
+        run_pinfold("release", "--apply", "--config", config)
+        assert list_released(directory) == [True]
+
+
+@pytest.mark.long(light=True)
+def test_release_finds_a_running_agent_whose_configuration_has_become_invalid(directory: Path) -> None:
+    with sample_agent(directory):
+        (directory / "config.yaml").write_text("cpuManagerPolicy: statik")
+        assert run_pinfold("release", "--apply", "--config", directory / "config.yaml").returncode == 0
+        assert list_released(directory) == [True]
+
+
+@pytest.mark.long(light=True)
+def test_commands_that_change_a_trial_agent_name_it_unless_it_was_selected(directory: Path) -> None:
+    note = f"note: using the trial agent in {directory}\n"
+    with sample_agent(directory):
+        for command in ("pause", "config reload", "checkpoint repair --apply", "release --apply"):
+            assert run_pinfold(*command.split()).stderr == note, command
+        assert run_pinfold("pause", "--socket", directory / "control.sock").stderr == ""
+        assert run_pinfold("release", "--set", f"control.socket={directory}/control.sock").stderr == ""

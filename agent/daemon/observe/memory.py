@@ -21,8 +21,9 @@ from agent.node.cgroups.hugetlb import read_hugepage_usage
 from agent.node.cgroups.usage import read_oom_events, read_resident_memory
 from agent.node.machine.numa import read_available_memory
 from agent.node.state.mode import Mode
+from agent.policy.differences import RESIZE_REASONS
 from agent.policy.managers import suggest_spreading
-from agent.policy.memorymanager.overflow import Overflow, Owner, is_released_early
+from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner, is_released_early
 from agent.policy.memorymanager.shortage import (
     Available,
     ByNode,
@@ -138,13 +139,14 @@ class MemoryWatch(Feature):
         for uid in self._kills.killed_seconds:
             if (reading := self._kills.readings[uid]).is_below_limit:
                 yield reading.describe_oom_kills()
-        by_cause: dict[Overflow, list[str]] = {}
+        by_cause: dict[tuple[Overflow, bool], list[str]] = {}
         for (uid, _), overflow in self._list_overflows(snapshot).items():
             if uid in state.pods and not is_released_early(state.grants.memory, state.pods[uid]):
-                by_cause.setdefault(overflow, []).append(uid)
-        for overflow, uids in by_cause.items():
+                is_resizing = overflow == SHORT and state.pods[uid].degraded_reason in RESIZE_REASONS
+                by_cause.setdefault((overflow, is_resizing), []).append(uid)
+        for (overflow, is_resizing), uids in by_cause.items():
             if names := list_pod_names(state, uids):
-                finding, remedy = describe_overflow(state, overflow)
+                finding, remedy = describe_overflow(state, overflow, is_resizing=is_resizing)
                 yield Problem(f"{format_pods(names)} {finding}", ProblemKind.MEMORY, names, remedy=remedy)
         waits = {uid: wait for (uid, _), wait in self._enforcement.narrowing.waits.items()}
         for uid, wait in waits.items():

@@ -334,7 +334,7 @@ def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -
     """Yield one line of text per checkpoint repair step, or "nothing to repair" if there are no steps."""
     for step in steps:
         done = "done " if applied else "safe " if step["safe"] else "waits"
-        if step["rule"] == RepairRule.NO_ROOM:
+        if step["rule"] in (RepairRule.NO_ROOM, RepairRule.RESIZE_WAITS):
             done = "stays"
         yield f"{done} {step['rule']}: {step['text']}"
     if not steps:

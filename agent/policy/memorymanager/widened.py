@@ -27,11 +27,16 @@ def format_pods(names: Sequence[str]) -> str:
     return f"pod{'s' if len(names) > 1 else ''} {join_names(names, _MAX_NAMED_PODS)}"
 
 
-def describe_overflow(state: State, overflow: Overflow) -> tuple[str, str]:
-    """Return the finding, as a sentence without its subject, and the remedy."""
+def describe_overflow(state: State, overflow: Overflow, *, is_resizing: bool = False) -> tuple[str, str]:
+    """Return the finding, as a sentence without its subject, and the remedy.
+
+    is_resizing: whether the missing memory is that of a resize, which a repair does not complete while it merely waits.
+    """
     finding = "may use the memory of all NUMA nodes while"
     remedy = "free memory on the allocated nodes, or see `pinfold checkpoint repair --plan`"
     if overflow == SHORT:
+        if is_resizing:
+            remedy = "recreate the pod with the new size, or see `pinfold explain POD` for other remedies"
         return f"{finding} less is allocated than was granted", remedy
     if not (names := list_pod_names(state, overflow.causes)):
         return f"{finding} the allocated nodes are overcommitted", remedy

@@ -36,7 +36,14 @@ from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.repair.cpus import check_cpus, find_invalid_cpus
 from agent.policy.repair.memory import repair_memory
 from agent.policy.repair.plan import Change, Holders, RepairPlan, RepairRule, RepairStep
-from agent.policy.repair.replacement import DeviceChoices, Losses, fewest_to_release, repair_allocations, without_pods
+from agent.policy.repair.replacement import (
+    DeviceChoices,
+    Losses,
+    fewest_to_release,
+    is_resize_waiting,
+    repair_allocations,
+    without_pods,
+)
 
 _LOSS_REASONS = {
     RepairRule.CPUS_LOST: Reason.CPUS_OFFLINE,
@@ -110,10 +117,18 @@ def plan_repair(
             steps.append(
                 _with_outcome(managers, RepairStep(RepairRule.REALLOCATED, False, text, (uid,)), before, after)
             )
+        elif is_resize_waiting(managers, before, uid, devices or {}):
+            steps.append(RepairStep(RepairRule.RESIZE_WAITS, True, f"{text}; {_describe_wait(managers)}", (uid,)))
         else:
             steps.append(RepairStep(RepairRule.NO_ROOM, True, f"{text}; there is no room to repair that", (uid,)))
     marks = _list_marks(after.pods)
     return replace(plan, steps=tuple(steps), whole=after.grants, marks_after=marks, records_after=after.pods)
+
+
+def _describe_wait(managers: Managers) -> str:
+    if managers.machine.numa_mask.bit_count() < 2:
+        return "the resize waits until other pods release enough"
+    return "the resize waits on the pod's NUMA nodes, and a repair does not move the pod; to move it, recreate it"
 
 
 def _list_marks(records: Mapping[str, PodRecord]) -> dict[str, PodProblem]:

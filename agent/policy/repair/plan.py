@@ -39,6 +39,7 @@ class RepairRule(StrEnum):
     NUMA_NODE_GONE = "numa-node-gone"
     REALLOCATED = "reallocated"  # a pod that is misaligned or incomplete gets a better allocation
     NO_ROOM = "no-room"  # such a pod stays as it is; this step changes nothing
+    RESIZE_WAITS = "resize-waits"  # a resize waits for room on its pod's NUMA nodes; this step changes nothing either
     ADOPTED = "adopted"
     NOT_PROVEN = "not-proven"
 

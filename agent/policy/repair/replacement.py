@@ -113,6 +113,12 @@ def repair_allocations(managers: Managers, state: State, losses: Losses, devices
     return replace(state, pods=pods)
 
 
+def is_resize_waiting(managers: Managers, state: State, uid: str, devices: DeviceChoices) -> bool:
+    """Return whether a pod only lacks an increase that its own NUMA nodes could hold. A repair does not move such a pod."""
+    reasons = {each.reason for each in find_differences(managers, state.grants, state.pods[uid])}
+    return reasons == {Reason.RESIZE_SHORT} and _can_stay(managers, state, uid, CPUSet(), devices)
+
+
 def _can_stay(managers: Managers, state: State, uid: str, lost: CPUSet, devices: DeviceChoices) -> bool:
     """Return whether the pod could be repaired on its own NUMA nodes if it were the only pod."""
     record = state.pods[uid]

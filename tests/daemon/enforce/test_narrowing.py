@@ -98,6 +98,19 @@ def test_pods_that_wait_for_each_other_are_not_applied_until_both_have_restarted
         assert (node.verdict(), mems(node, *groups)) == (("applied", ""), ["0", "1"])
 
 
+def test_resize_that_waits_for_memory_is_not_referred_to_a_repair(node):
+    run(node, "db", app=5000)
+    run(node, "web", app=2000)
+    with node.agent(managers=STATIC, resync_seconds=3600):
+        node.pods["web"]["spec"]["containers"][0]["resources"] = size(4000)
+        iterate(node)
+        problems = str(node.status()["problems"])
+        assert "less is allocated than was granted (recreate the pod with the new size" in problems
+        assert "repair" not in problems
+        plan = node.daemon.call("repair", {"directory": str(node.manager.directory)})
+        assert plan["steps"][-1]["rule"] == "resize-waits"
+
+
 def test_pod_that_must_wait_counts_against_the_other_numa_node(node):
     (db,) = run(node, "db", app=5000)
     write_meminfo(node.folder, 1, free_mib=100)

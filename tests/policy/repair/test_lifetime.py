@@ -348,9 +348,16 @@ def test_pod_that_moves_takes_reserved_room_only_if_it_fits_nowhere_else(node, h
 
 def test_plan_names_a_pod_whose_resize_waits(node):
     node.run(pod("db", 2), pod("job", 4), pod("db", 5))
-    assert node.plan() == [
-        "no-room: pod default/db: container app has 2 exclusive CPUs instead of 5; there is no room to repair that"
-    ]
+    (step,) = node.plan()
+    assert step == (
+        "resize-waits: pod default/db: container app has 2 exclusive CPUs instead of 5; "
+        "the resize waits on the pod's NUMA nodes, and a repair does not move the pod; to move it, recreate it"
+    )
+
+
+def test_plan_finds_no_room_for_a_resize_that_fits_no_numa_node(node):
+    node.run(pod("db", 2), pod("db", 9))
+    assert [step.partition(":")[0] for step in node.plan()] == ["no-room"]
 
 
 def test_plan_of_another_program_keeps_the_mark_of_a_waiting_resize(node):

@@ -81,10 +81,13 @@ def container_start_delay_reason(
         if record and record.unplaced
         else "no admission decision has been saved yet (see `pinfold status`)"
     )
-    return (
+    message = (
         f"pinfold: waiting for exclusive CPUs or NUMA memory: {why}. "
         f"To start in the shared pool instead, annotate the pod with {ANNOTATION}={SHARE}"
     )
+    if managers.memory is not None and managers.machine.nodes_with_memory.bit_count() > 1:
+        message += " (its memory is then not confined, which can unpin the memory of all other pods on this node)"
+    return message
 
 
 def describe_missed_wait(

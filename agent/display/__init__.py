@@ -4,6 +4,7 @@
 | --- | --- |
 | terminal layout | terminal_text.py, table.py |
 | the text of commands | explanation.py, explanation_text.py, interference.py, occupancy_text.py, topology_text.py |
+| the sizes of a resize | size_changes.py |
 | the SVG diagram | topology_svg.py, cpu_owners.py |
 | the status page | page/ |
 

@@ -105,7 +105,10 @@ def command(
     For a workload, the result says how many of its replicas fit.
     Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
-    The exit status is 1 if a pod, a workload's first replica or a resize does not fit.
+    For a pod on this node, the first line has its state: admitted, rejected, waiting, unplaced, degraded, or that of its resize.
+
+    The exit status is 1 if a pod, a workload's first replica or a resize in a file does not fit, or if a named pod is rejected.
+    It is 0 for a named pod that is waiting, unplaced or degraded, or whose resize waits; -o json has the `state`.
     With --lint, it is 1 if a pod would be rejected on every node.
     Otherwise, it is 2 if no pod can be checked, or if a workload that requests resources cannot be.
 
@@ -145,11 +148,13 @@ def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
     """Return the lines of an explanation, and color the verdict, such as "admitted", at the end of the first line."""
     text = result.get(form, result["text"])  # older agents send no brief text
     first, *rest = replace_cores_with_cpus(text).split("\n")
-    subject, comma, verdict = first.rpartition(", ")
-    return [subject + comma + toned(verdict, _choose_tone(result["json"])), *rest]
+    subject, qos, verdict = first.rpartition(f"  {result['json']['qos']}, ")
+    return [subject + qos + toned(verdict, _choose_tone(result["json"])), *rest]
 
 
 def _choose_tone(explanation: Mapping[str, Any]) -> Tone:
+    if explanation.get("state"):
+        return Tone.WARNING
     if fit := explanation.get("capacity", {}).get("fit"):
         return Tone.GOOD if fit == explanation["replicas"] else Tone.WARNING
     if resize := explanation.get("resize"):

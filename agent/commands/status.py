@@ -436,6 +436,8 @@ def _list_shared_pool_reasons(pod: PodEntry, *, per_container: bool) -> list[str
 
     per_container: return one reason per container instead of one for the whole pod.
     """
+    if get_note(pod, "waiting"):
+        return []
     # a container in a pod shared pool is pinned, and its row says so
     unpinned = [container for container in pod["containers"] if container["isolation"] != Isolation.POD]
     reasons = [each.get("whyShared", "") for each in unpinned] if per_container else [get_note(pod, "whyShared")]
@@ -444,7 +446,12 @@ def _list_shared_pool_reasons(pod: PodEntry, *, per_container: bool) -> list[str
 
 
 def _list_pod_and_container_allocations(pod: PodEntry) -> Sequence[ContainerEntry]:
-    """Return one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
+    """Return one entry per table row: the pod itself if it has a pod-level allocation, then its containers.
+
+    The containers of a waiting pod have no CPUs.
+    """
+    if get_note(pod, "waiting"):
+        return [{**container, "cpus": ""} for container in pod["containers"]]
     whole: ContainerEntry = {
         "name": "",
         "cpus": pod["cpus"] or "",
@@ -473,7 +480,7 @@ def _build_pod_table_rows(
             "POD": _format_namespaced_name(pod),
             "CONTAINER": part["name"] or "(pod)",
             "QOS": pod["qos"],
-            "CPUS": Cell(part["cpus"], brief="shared" if is_shared else None),
+            "CPUS": Cell(part["cpus"], brief="shared" if is_shared and cpus else None),
             "KIND": (kind if nodes else Cell("offline", Tone.WARNING)) if cpus else "",
             "CORES": format_core_types(part.get("coreTypes", {})),
             "NUMA": Cell(",".join(map(str, nodes)), brief=str(CPUSet.of(nodes))),

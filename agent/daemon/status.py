@@ -19,6 +19,7 @@ from agent.node.state.mode import Mode
 from agent.node.state.store import detect_storage_problem
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import isolcpus_warning
+from agent.policy.reconcile.holding import find_held_pods
 from agent.policy.reconcile.observation import Observation
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.node_view import NodeView
@@ -103,6 +104,7 @@ class NodeStatus:
         self._waiting = self._waiting.follow(waiting)
         target = manager.snapshot.enforcement_target
         lowered_limits = self._features.call("shared CPU limits", "view", self.shared_limits.list_shown, target)
+        gate = self._inputs.gate
         view = NodeView(
             state=manager.state,
             managers=manager.managers,
@@ -117,6 +119,7 @@ class NodeStatus:
             follows_pods=self.follows_pods,
             mispinned=self.mispinned,
             late_starts=self._late.containers_by_pod(),
+            held=find_held_pods(manager.state, () if gate is None else gate.reported.held),
             verification=self._verifier.verification,
             lowered_limits=lowered_limits or {},
             hugepages=self._features.call("free hugepages", "view", manager.rules.options.reported_hugepages),

@@ -38,6 +38,7 @@ from agent.policy.dry_run.admission import (
     try_pod,
     try_template,
 )
+from agent.policy.dry_run.pod_state import WAITING, Condition, PodState
 from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
@@ -85,19 +86,31 @@ def explain(
     enforcement: Iterable[str] = (),
     queues: QueuePreview | None = None,
     rejected: Collection[Refused] = (),
+    is_held: bool = False,
+    rejection: Refused | None = None,
 ) -> Explanation:
     """Run admission for `pod` on the current node state and explain the result.
 
-    A pod that is already admitted is shown with its current allocation.
+    A pod that is already admitted is shown with its state and its current allocation.
 
     devices: the known devices of the node's pods.
     hugepages: the node's currently free hugepages, or None if admission does not check them.
     is_paused: whether the agent is paused, and so makes no new exclusive allocations.
     enforcement: notes on whether an admitted pod's cgroups match its allocation (`Verification.notes`).
     rejected: the pods that wait for admission, and so come before a pod that is recreated.
+    is_held: whether the agent keeps the pod's containers from starting.
+    rejection: why the node has not admitted this pod so far. If the pod would fit now, it is shown as waiting.
     """
     node = NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, queues=queues, rejected=rejected)
-    return _build_explanation(managers, try_pod(node, DesiredPod(pod, findings=tuple(findings)), enforcement))
+    run = try_pod(node, DesiredPod(pod, findings=tuple(findings)), enforcement, is_held=is_held)
+    is_running = any(each.pod.namespaced_name == pod.namespaced_name for each in state.pods.values())
+    if rejection is not None and run.verdict.admitted and not is_running:
+        run = replace(run, state=PodState((Condition(WAITING, note=_describe_wait(rejection)),)))
+    return _build_explanation(managers, run)
+
+
+def _describe_wait(rejection: Refused) -> str:
+    return f"the pod is not admitted yet: {rejection.message}"
 
 
 def explain_each(
@@ -149,9 +162,12 @@ def with_queue_history(found: Explanation, rejected: Refused | None, evictions: 
     """Add notes on the evictions that involve a pod of the node, and on a wait that a new admission would not show."""
     notes = [f"{each} ({each.rule}, {each.phase})" for each in evictions]
     encoded = {**found.encoded, "evictions": list(map(encode_eviction, evictions))} if evictions else found.encoded
-    if rejected is not None and rejected.reason in (AWAITING_QUEUE, ROOM_RESERVED) and found.verdict.admitted:
-        notes.append(f"the pod is not admitted yet: {rejected.message}")
-    return _with_notes(replace(found, encoded=encoded), notes, "note: ")
+    found = _with_notes(replace(found, encoded=encoded), notes, "note: ")
+    if rejected is None or rejected.reason not in (AWAITING_QUEUE, ROOM_RESERVED) or not found.verdict.admitted:
+        return found
+    noted = _with_notes(found, [_describe_wait(rejected)], "note: ")
+    is_in_text = found.encoded["state"] == WAITING
+    return replace(found, encoded=noted.encoded) if is_in_text else noted
 
 
 def with_warnings(found: Explanation, warnings: Iterable[str]) -> Explanation:
@@ -226,12 +242,16 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
         "path": "" if template is None else template.path,
         "replicas": 1 if template is None else template.replicas,
         "resize": resize and str(resize),
+        "state": run.state.conditions[0].name if run.state.conditions else None,
         "notes": list(map(str, notes)),
         **preferences,
         **({} if replicas is None else {"capacity": encode_replica_fit(replicas)}),
         **encode_queue_finding(run.queue),
     }
     core_types = {each["name"]: each.get("coreTypes", {}) for each in encoded["containers"]}
+
+    reasons = {condition.note for condition in run.state.conditions}  # these follow the heading
+    notes = [note for note in notes if note not in reasons]
 
     def render(*, brief: bool) -> str:
         heading, *details = render_explanation(
@@ -243,6 +263,7 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
             core_types,
             brief=brief,
             part=template.part if template else "",
+            state=run.state,
         )
         counted = [] if replicas is None else [*replicas.describe(), "the first replica:"]
         lines = [

@@ -1,11 +1,12 @@
-"""Renders the text of `pinfold explain`: the verdict and what would fit, followed by the reasons."""
+"""Renders the text of `pinfold explain`: the verdict or the pod's state, what would fit, and the details."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from agent.display.size_changes import WHOLE_POD, describe_size_changes
 from agent.display.table import format_core_types
-from agent.model.byte_sizes import format_bytes
+from agent.model.byte_sizes import format_bytes, format_compared_bytes
 from agent.model.cpuset import union_of
 from agent.model.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
 from agent.model.state import Grants
@@ -13,6 +14,8 @@ from agent.model.verdicts import format_cause
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import SharedPoolCause, SharingReason
+from agent.policy.differences import RESIZE_REASONS
+from agent.policy.dry_run.pod_state import DEGRADED, RESIZE, Condition, PodState
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
 from agent.policy.node_fit import in_words
@@ -22,6 +25,7 @@ from agent.policy.topologymanager.providers import enumerate_hints
 _LISTED_NODES = 4  # with more NUMA nodes, hints are summarized instead of listed
 _LISTED_HINTS = 6
 _LISTED_PODS = 3
+_NO_STATE = PodState()
 
 
 def render_explanation(
@@ -34,6 +38,7 @@ def render_explanation(
     *,
     brief: bool = False,
     part: str = "",
+    state: PodState = _NO_STATE,
 ) -> Iterator[str]:
     """Yield the lines of the text output of `pinfold explain`.
 
@@ -42,12 +47,19 @@ def render_explanation(
     core_types: the CPUs of each core type, by container.
     brief: list the pods that hold a resource only if it is lacking, and only a few of the pods that could make room.
     part: the path of the pod's template, if the heading needs it.
+    state: that of a pod of the node. Its conditions replace "admitted", and their reasons follow the heading.
     """
+    outcome = outcome or ", ".join(_describe_condition(each, state) for each in state.conditions)
     pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
     subject = f"{kind.lower()} {pod.namespaced_name} {part}".rstrip()
     yield f"{subject}  {derivation.exclusive_requests.qos}, {outcome}"
+    if derivation.admitted and derivation.reason:
+        yield f"  unplaced: {derivation.reason}: {format_cause(derivation.message)}"
+    yield from (f"  {format_cause(each.note)}" for each in state.conditions if each.note not in ("", each.name))
     yield from _render_what_would_fit(derivation, brief=brief)
-    if derivation.admitted:
+    if state.is_waiting:
+        yield from (f"  {container.name}  waits to start" for container in pod.containers)
+    elif derivation.admitted:
         for placed in placements(grants, pod, gates):
             memory = "".join(
                 f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
@@ -56,18 +68,19 @@ def render_explanation(
             types = core_types and core_types.get(placed.container)
             cores = f"  cores: {format_core_types(types)}" if types else ""
             yield f"  {placed.container}  {format_cpus(placed.cpus)} ({placed.isolation.words}){cores}{memory}"
-        if derivation.reason:
-            yield f"  unplaced: {derivation.reason}: {format_cause(derivation.message)}"
         yield from _render_shared_pool_reasons(derivation.shared)
     else:
         yield f"  {derivation.reason}: {format_cause(derivation.message)}"
     if derivation.hint:
         yield f"  hint: {replace_cores_with_cpus(derivation.hint)}"
-    yield f"  rule: {derivation.rule}"
+    if derivation.reason or not state.conditions:  # otherwise the rule would only say that the pod fits
+        yield f"  rule: {derivation.rule}"
     lacking = _find_lacking_resources(derivation)
     for report in derivation.resources:
         with_owners = not brief or report.resource in lacking
-        yield f"  {report.resource}: {_describe_request(report.resource, report.asked)}"
+        held, asked = state.sizes.get(report.resource, (report.asked, report.asked))
+        has = f", and has {_format_amount(report.resource, held)}" if held != asked else ""
+        yield f"  {report.resource}: {_describe_request(report.resource, asked)}{has}"
         for node in [each for each in report.nodes if each.capacity or each.held] or report.nodes:
             yield f"    NUMA {node.node}: {_describe_numa_node(report.resource, node, with_owners=with_owners)}"
     for step in derivation.merges:
@@ -80,6 +93,24 @@ def render_explanation(
                 yield f"    {considered.resource} hints: {_describe_hints(considered.hints)}"
     if not derivation.exact:
         yield "  the hint search reached its work limit: the result is valid, but may not be optimal"
+
+
+def _describe_condition(condition: Condition, state: PodState) -> str:
+    """Describe a condition for the heading, as in "resize deferred (cpu 6 -> 15)"."""
+    record, changes = state.record, []
+    if record is None or condition.kind not in (RESIZE, DEGRADED):
+        return condition.name
+    if condition.kind == RESIZE:
+        for container, text in describe_size_changes(record, "->").items():
+            is_whole_pod = container == WHOLE_POD or (len(record.pod.containers) == 1 and record.pod.resources is None)
+            changes.append(text if is_whole_pod else f"{container}: {text}")
+        return f"{condition.name} ({'; '.join(changes)})" if changes else condition.name
+    if condition.detail in RESIZE_REASONS and record.resize.desired is None:  # the kubelet has completed the resize
+        for resource, amounts in state.sizes.items():
+            old, new = map(str, amounts) if resource == "cpu" else format_compared_bytes(amounts)
+            changes.append(f"{resource} {old} -> {new}")
+    resize = f", resize not pinned ({', '.join(changes)})" if changes else ""
+    return f"{condition.name} ({condition.detail}){resize}"
 
 
 def _render_what_would_fit(derivation: Derivation, *, brief: bool) -> Iterator[str]:
@@ -159,10 +190,17 @@ def _describe_numa_node(resource: str, node: NUMAReport, *, with_owners: bool) -
         text = f"{free} of {format_count(node.capacity, 'assignable CPU')} free"
     else:
         text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
+    if node.set_aside:
+        text += " for new pods"
     if node.group:
         text += f", usable only by allocations that span {aligned_nodes(node.group)}"
-    owners = ", ".join(f"{owner} ({_format_amount(resource, amount)})" for owner, amount in sorted(node.held.items()))
-    return f"{text}; allocated to {owners}" if owners and with_owners else text
+    if node.set_aside:
+        text += f"; set aside for {_list_amounts(resource, node.set_aside)}"
+    return f"{text}; allocated to {_list_amounts(resource, node.held)}" if node.held and with_owners else text
+
+
+def _list_amounts(resource: str, amounts_by_pod: Mapping[str, int]) -> str:
+    return ", ".join(f"{pod} ({_format_amount(resource, amount)})" for pod, amount in sorted(amounts_by_pod.items()))
 
 
 def _describe_hint(hint: Hint) -> str:

@@ -34,9 +34,10 @@ _WRAP_WIDTH = 20  # cells other than names wrap at this width before an optional
 _ELLIPSIS = "..."
 _NAME_SUFFIX = 6  # a controller ends a pod's name with "-" and five random characters
 NOTHING = "-"  # an empty cell would shift the columns for awk and cut
-# the problems that a running pod can have: status key -> displayed label
+# the problems that an admitted pod can have: status key -> displayed label
 POD_MARKS: Mapping[PodNote, str] = {
     "notApplied": "not applied",
+    "waiting": "waiting",
     "unplaced": "unplaced",
     "degraded": "degraded",
     "misaligned": "misaligned",

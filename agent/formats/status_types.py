@@ -15,6 +15,7 @@ Measure = Literal["lost", "others", "steal"]
 # the keys of a pod that hold a reason or a message, and are otherwise empty or absent
 PodNote = Literal[
     "notApplied",
+    "waiting",
     "unplaced",
     "degraded",
     "misaligned",
@@ -202,6 +203,7 @@ class ContainerEntry(CoreTypesField, IdleCPUsField):
 class OptionalPodFields(TypedDict, total=False):
     """The fields that a pod has only if they apply."""
 
+    waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
     claimedDevices: Annotated[list[ClaimedDeviceEntry], "The devices of its [claims](claims.md)."]
     memoryNotPinned: Annotated[str, "Why it must be recreated to get pinned memory."]
     splitInMemoryGroup: Annotated[
@@ -226,7 +228,7 @@ class PodEntry(PodIdentity, CoreTypesField, PreferenceFields, SharingFields, Opt
     resizeHint: Annotated[str, "What would let the resize proceed."]
     conditions: Annotated[list[ConditionEntry], "Its resize conditions."]
     reservation: Annotated[ReservationEntry | None, "What is set aside while it waits for resources, or `null`."]
-    unplaced: Annotated[str, "Why it runs in the shared pool although it requested exclusive resources."]
+    unplaced: Annotated[str, "Why it has none of the exclusive resources that it requested."]
     degraded: Annotated[str, "Why its allocation does not match its size or policy."]
     degradedReason: Annotated[str, "A machine-readable reason for `degraded`."]
     misaligned: Annotated[str, "Why its devices are not aligned with its CPUs."]

@@ -24,6 +24,7 @@ class AgentRuntimeStatus:
     verification: NodeVerification = field(default_factory=NodeVerification)
     misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # pods with misaligned devices, by UID
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
+    held: frozenset[str] = frozenset()  # UIDs of the unplaced pods whose containers are kept from starting
     hugepages: FreeHugepages | None = None  # the kernel's free counts, if a shortage rejects pods
     devices: NodeDevices = NO_DEVICES
     pinning: Pinning = Pinning.ON

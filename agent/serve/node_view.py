@@ -105,6 +105,7 @@ class NodeView(AgentRuntimeStatus):
             pods=pods,
             misaligned=self.misaligned,
             late_starts=self.late_starts,
+            held=self.held,
             verification=self.verification,
             interference=interference or NodeInterference(),
             devices=self.devices,
@@ -136,6 +137,8 @@ class NodeView(AgentRuntimeStatus):
             enforcement=(*notes, *misaligned, *stops),
             queues=None if pod.uid in self.state.pods and name not in self.rejected else self.preview_queues(self),
             rejected=self.rejected.values(),
+            is_held=pod.uid in self.held,
+            rejection=self.rejected.get(name),
         )
         return with_queue_history(
             with_warnings(found, warnings),

@@ -159,6 +159,9 @@ class StartGate:
         deadlines = self._connection.begin_event()
         if needs_decision(self._loop.get_snapshot(), container):
             self._wait_for_allocation(container, deadlines)
+        if container.pod_uid in self.reported.held:
+            self.reported = replace(self.reported, held=self.reported.held - {container.pod_uid})
+            self._loop.wake()
         snapshot = self._loop.get_snapshot()
         spec = decide_created_spec(self.options, self._connection.runtime, snapshot, container)
         if spec is not None and spec.cpus and not self.options.in_creation:
@@ -204,6 +207,7 @@ class StartGate:
             self.reported = replace(self.reported, held=self.reported.held | {uid})
             facts = {"pod": container.pod, "container": container.name, "why": reason}
             log_event(_log, logging.WARNING, "a container is held", **facts)
+            self._loop.wake()  # the status shows it
         raise CreationRejectedError(reason)
 
     def _handle_start(self, container: NRIContainer) -> None:

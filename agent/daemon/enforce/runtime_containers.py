@@ -40,7 +40,7 @@ class RuntimeContainers:
     created: frozenset[str] = frozenset()
     """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
     held: frozenset[str] = frozenset()
-    """UIDs of those for which that call was rejected."""
+    """UIDs of those for which the latest such call was rejected."""
     added_cpus: AddedCPUs = field(default_factory=dict)
     """See `agent.policy.cgroups.added_cpus`."""
 
@@ -60,6 +60,7 @@ class RuntimeContainers:
             instances=instances,
             sandboxes=frozenset(container.sandbox_id for container in containers),
             starting=frozenset(starting),
+            held=self.held - {container.pod_uid for container in containers},
             outcomes={instance: outcome for instance, outcome in self.outcomes.items() if instance in instances},
             started_before_resize={key: each for key, each in self.started_before_resize.items() if key in instances},
             added_cpus=record_added_cpus({}, state, confirmed),

@@ -1,4 +1,4 @@
-"""Renders the pods of the status page with one line each: first the pinned pods, then the shared ones, collapsed."""
+"""Renders the pods of the status page with one line each: the pinned pods, the waiting ones, and the shared ones."""
 
 from __future__ import annotations
 
@@ -30,17 +30,24 @@ _SHARED_COLUMNS = ("Pod", "QoS", "Reason", "State")
 
 
 def render_pods(status: Status, colors: Mapping[str, str]) -> str:
-    """Render the sections of pinned and shared pods. Pods with a problem come first, and the others are sorted by name."""
+    """Render the sections of pinned, waiting and shared pods. Pods with a problem come first, then the others by name."""
     pods = sorted(status["pods"], key=lambda pod: (not _has_problem(pod), format_pod_name(pod)))
     if not pods:
         return '<section><h2>Pods</h2><p class="soft">No pods are admitted.</p></section>'
     numa = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     pinned = [_render_pinned_row(pod, colors.get(pod["uid"], ""), numa) for pod in pods if _is_pinned(pod)]
-    shared = [_render_shared_row(pod) for pod in pods if not _is_pinned(pod)]
+    waiting = [_render_unpinned_row(pod) for pod in pods if get_note(pod, "waiting")]
+    shared = [_render_unpinned_row(pod, "shared") for pod in pods if not (_is_pinned(pod) or get_note(pod, "waiting"))]
     content = _render_table(_PINNED_COLUMNS, pinned[:_EXPANDED_PODS]) or '<p class="soft">No pod is pinned.</p>'
     if more := pinned[_EXPANDED_PODS:]:
         content += f'<details id="more-pods"><summary>{len(more)} more</summary>{_render_table(_PINNED_COLUMNS, more)}</details>'
     sections = f"<section {_size_name_column(pods)}><h2>Pinned pods ({len(pinned)})</h2>{content}</section>"
+    if waiting:
+        sections += (
+            f"<section {_size_name_column(pods)}><h2>Waiting pods ({len(waiting)})</h2>"
+            '<p class="soft wrap">These pods start when they have their exclusive CPUs or NUMA memory.</p>'
+            f"{_render_table(_SHARED_COLUMNS, waiting)}</section>"
+        )
     if shared:
         cpus = status["cpus"]["online" if status["released"] else "shared"]
         sections += (
@@ -134,10 +141,12 @@ def _describe_memory(blocks: Sequence[BlockEntry]) -> str:
     return ", ".join(f"{format_bytes(block['size'])} {block['type']}".removesuffix(" memory") for block in ordered)
 
 
-def _render_shared_row(pod: PodEntry) -> str:
+def _render_unpinned_row(pod: PodEntry, *keywords: str) -> str:
     reason = pod["whyShared"] or next(filter(None, (each["whyShared"] for each in pod["containers"])), "")
+    if get_note(pod, "waiting"):
+        reason = pod["unplaced"]
     return (
-        f"<tr {render_search_attributes(pod, 'shared')}>{_render_name_cell(pod)}{_render_cell('qos', pod['qos'])}"
+        f"<tr {render_search_attributes(pod, *keywords)}>{_render_name_cell(pod)}{_render_cell('qos', pod['qos'])}"
         + _render_cell("reason", format_cause(reason).removeprefix(f"QoS class {pod['qos']}: "))
         + f'<td class="state-column">{" ".join(_render_badges(pod))}</td></tr>'
     )

@@ -96,7 +96,15 @@ def _encode_shared_pool_reason(reason: SharingReason, manifest: PodManifest | No
 
 def _encode_numa_node(node: NUMAReport) -> dict[str, Any]:
     group = {"group": list(node_ids(node.group)), "freeInGroup": node.free_in_group} if node.group else {}
-    return {"numa": node.node, "capacity": node.capacity, "free": node.free, "held": dict(node.held), **group}
+    set_aside = {"setAside": dict(node.set_aside)} if node.set_aside else {}
+    return {
+        "numa": node.node,
+        "capacity": node.capacity,
+        "free": node.free,
+        "held": dict(node.held),
+        **group,
+        **set_aside,
+    }
 
 
 def _encode_hint(hint: Hint) -> Mapping[str, Any]:

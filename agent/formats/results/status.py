@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.formats.results.allocations import block_objects, encode_core_types, encode_idle_cpus, encode_preferences
@@ -56,6 +56,7 @@ from agent.policy.resize.state import conditions
 from agent.policy.room import describe_blocking_pods, effective_reservations, waiting_target
 
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
+_HELD = "its containers start when it has its exclusive CPUs or NUMA memory"
 _UNVERIFIED = NodeVerification()
 _UNMEASURED = NodeInterference()
 _SHOWN_ELSEWHERE = (SharedPoolCause.CPU_POLICY, SharedPoolCause.ALL_RESERVED, SharedPoolCause.NO_ROOM)
@@ -73,6 +74,7 @@ def encode_status(
     pods: bool = True,
     misaligned: Mapping[str, PodProblem] = _NO_PROBLEMS,
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
+    held: Collection[str] = (),
     verification: NodeVerification = _UNVERIFIED,
     interference: NodeInterference = _UNMEASURED,
     devices: NodeDevices = NO_DEVICES,
@@ -86,6 +88,7 @@ def encode_status(
     pods: whether to include the list of pods.
     misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
     late_starts: the containers that started before their cpuset was applied, by pod UID.
+    held: the UIDs of the pods whose containers are kept from starting.
     resize_hints: what would end each waiting resize, by pod UID.
     lowered_limits: those of the pods whose shared containers divide the pod's CPU limit.
     """
@@ -94,6 +97,8 @@ def encode_status(
     shown = []
     for uid, record in state.pods.items() if pods else ():
         optional = OptionalPodFields()
+        if uid in held:
+            optional["waiting"] = _HELD
         if uid in devices.claims:
             optional["claimedDevices"] = encode_claimed_devices(devices.claims[uid].devices)
         if advice := describe_unpinned_memory(managers, record, state.grants):

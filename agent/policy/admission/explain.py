@@ -12,7 +12,7 @@ from itertools import accumulate
 from typing import TypeVar
 
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
-from agent.model.pod import Container, Pod, most_at_once, page_bytes
+from agent.model.pod import MEMORY, Container, Pod, most_at_once, page_bytes
 from agent.model.problems import describe_failure
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodRecord
@@ -22,13 +22,14 @@ from agent.policy.available import available
 from agent.policy.cpumanager.static import CPUManager, exclusive_cpus, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
-from agent.policy.grants import holds, remove
+from agent.policy.grants import ResizeReservation, holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, aggregate_container_requests
 from agent.policy.preferences import restrict_for_pod
+from agent.policy.room import effective_reservations
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
 Judge = Callable[[Grants, Pod], AdmissionResult]
@@ -48,6 +49,8 @@ class NUMAReport:
     # If the node belongs to a multi-node memory group: the group's nodes, and this node's free bytes within the group.
     group: NodeMask = 0
     free_in_group: int = 0
+    # pod -> the unallocated amount that is kept for its resize or for what it has lost; not part of `free`
+    set_aside: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +130,10 @@ def derive(
     is_paused: whether the agent is paused, and so makes no exclusive allocations.
     """
     asked = exclusive_requests(pod, managers.gates)
+    records = list(records)
     room = available(managers, grants, records, paused=is_paused, hugepages=hugepages)
+    reservations = effective_reservations(managers, grants, records)
+    reports = _build_resource_reports(managers, grants, pod, owners, room)
     derivation = Derivation(
         pod,
         asked,
@@ -135,7 +141,7 @@ def derive(
         verdict.reason,
         verdict.message,
         verdict.hint,
-        tuple(_build_resource_reports(managers, grants, pod, owners, room)),
+        tuple(_with_reservations(managers, report, reservations) for report in reports),
         verdict.merges,
         verdict.exact,
         rule=verdict.rule or _describe_admission_rule(managers, grants, pod, verdict),
@@ -218,6 +224,23 @@ def _build_resource_reports(
             yield ResourceReport(
                 resource, amount, tuple(_memory_usage_by_numa_node(grants, resource, pod_names, available_by_numa_node))
             )
+
+
+def _with_reservations(
+    managers: Managers, report: ResourceReport, reservations: Sequence[ResizeReservation]
+) -> ResourceReport:
+    """Add what each waiting pod keeps from new pods on each NUMA node."""
+
+    def measure(reservation: ResizeReservation, node: int) -> int:
+        if report.resource == "cpu":
+            return len(reservation.cpus & CPUSet(managers.machine.topology.numa_masks[node]))
+        return reservation.memory.get(node, 0) if report.resource == MEMORY else 0
+
+    nodes = []
+    for numa in report.nodes:
+        set_aside = {each.pod: amount for each in reservations if (amount := measure(each, numa.node))}
+        nodes.append(replace(numa, set_aside=set_aside))
+    return replace(report, nodes=tuple(nodes))
 
 
 def _cpu_usage_by_numa_node(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
@@ -14,8 +14,7 @@ from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDev
 from agent.model.problems import describe_failure
 from agent.model.quantity import Quantity
 from agent.model.resource_claims import NO_CLAIMS, ClaimedDevice
-from agent.model.state import Grants, PodRecord, ResizeState, State
-from agent.model.verdicts import strip_verdict
+from agent.model.state import Grants, PodRecord, Resize, State
 from agent.policy.admission.advice import AdmissionTrials, advised
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.explain import Derivation, contain_search_errors, derive
@@ -24,6 +23,7 @@ from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import describe_unpinned_memory, find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.dry_run.memory_groups import describe_running_split, describe_split
+from agent.policy.dry_run.pod_state import DEGRADED, RESIZE, PodState, find_pod_state
 from agent.policy.dry_run.queue_finding import QueueFinding, QueuePreview
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.dry_run.replicas import ReplicaFit, count_replicas
@@ -114,17 +114,22 @@ class DryRun:
     resize: ResizeOutcome | None = None  # if the manifest resizes a running pod
     replicas: ReplicaFit | None = None  # if the workload has several
     claimed: Sequence[ClaimedDevice] = ()  # the devices of an admitted pod's resource claims
+    state: PodState = field(default_factory=PodState)  # if the node has the pod already
 
 
-def try_pod(node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = ()) -> DryRun:
+def try_pod(
+    node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = (), *, is_held: bool = False
+) -> DryRun:
     """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation.
 
     Otherwise it chooses from the node's free devices, and `node.inventory` is not used.
+
+    is_held: whether the agent keeps the pod's containers from starting.
     """
     pod = desired.pod
     here = _find_running_pod(node.state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
-        return _review_admitted_pod(node, here, enforcement_notes)
+        return _review_admitted_pod(node, here, enforcement_notes, is_held=is_held)
     return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices, node.state)), desired, here)
 
 
@@ -145,7 +150,9 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
     keeps_queue = node.queues is None or node.queues.keeps_queue(here, desired)
     if keeps_cpus and keeps_queue:
-        return _review_admitted_pod(node, here, notes)
+        # The manifest has the allocated size, so it would end a pending resize.
+        state = find_pod_state(node.managers, node.state.grants, replace(here, resize=Resize()))
+        return replace(_review_admitted_pod(node, here, notes), state=state)
     managers = node.managers
     preview = preview_resize(
         managers,
@@ -339,7 +346,9 @@ def format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
     return [LintNote(f"{each}: {each.advice}") for each in findings]
 
 
-def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_notes: Iterable[str]) -> DryRun:
+def _review_admitted_pod(
+    snapshot: NodeSnapshot, record: PodRecord, enforcement_notes: Iterable[str], *, is_held: bool = False
+) -> DryRun:
     """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
     managers = snapshot.managers
     state = snapshot.state
@@ -362,14 +371,16 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
     derivation = _with_remedies(snapshot, derivation)
-    notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
+    pod_state = find_pod_state(managers, state.grants, record, is_held=is_held)
+    notes = [each.note for each in pod_state.conditions if each.kind == DEGRADED]
+    notes += enforcement_notes
+    notes += [each.note for each in pod_state.conditions if each.kind == RESIZE]
+    notes += _collect_pod_warnings(managers, pod)
     if advice := describe_unpinned_memory(managers, record, state.grants):
         notes.append(f"memory not pinned: {advice}")
     notes += _warn_about_memory_without_cpus(managers, state.grants, pod)
     notes += _note_memory_group(describe_running_split(managers, state, record, devices))
-    if record.degraded is not None:
-        notes.insert(0, f"degraded ({record.degraded.reason}): {record.degraded.message}")
-    return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)
+    return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices, state=pod_state)
 
 
 def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
@@ -385,13 +396,6 @@ def _search_for_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivati
     if not remedies.hint:
         return derivation
     return replace(derivation, hint=remedies.hint, pods_in_the_way=remedies.pods_in_the_way)
-
-
-def _describe_resize(record: PodRecord) -> Iterator[str]:
-    resize = record.resize
-    if resize.state is not ResizeState.NONE:
-        why = strip_verdict(resize.message or resize.error)
-        yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 
 def _analyze_admission(

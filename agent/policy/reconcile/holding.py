@@ -5,8 +5,10 @@ It waits for its cpuset to be written and, with `enforcement.unplaced: wait`, fo
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from agent.model.pod import CPU, Pod, QOSClass
-from agent.model.state import Grants, PodPhase, PodRecord
+from agent.model.state import Grants, PodPhase, PodRecord, State
 from agent.policy.cgroups.settings import shares_of
 from agent.policy.managers import Managers
 from agent.policy.pods.cpu_limits import has_claimed_cpu
@@ -88,6 +90,16 @@ def container_start_delay_reason(
     if managers.memory is not None and managers.machine.nodes_with_memory.bit_count() > 1:
         message += " (its memory is then not confined, which can unpin the memory of all other pods on this node)"
     return message
+
+
+def find_held_pods(state: State, rejected_creations: Iterable[str]) -> frozenset[str]:
+    """Return the UIDs of the pods that wait to start, and so run on no CPUs.
+
+    rejected_creations: the UIDs of the pods whose latest container creation the agent has rejected. Such a pod may have
+        been allocated since, or have started while the agent was not connected.
+    """
+    records = (state.pods[uid] for uid in rejected_creations if uid in state.pods)
+    return frozenset(each.pod.uid for each in records if each.unplaced and each.phase is not PodPhase.RUNNING)
 
 
 def describe_missed_wait(

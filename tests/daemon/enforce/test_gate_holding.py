@@ -5,8 +5,12 @@ from __future__ import annotations
 import socket
 from dataclasses import replace
 
+import click
 import pytest
 
+from agent.commands.status import filter_status, format_pod_table
+from agent.display.interference import attach_measurements_to_pods
+from agent.display.page.pods import render_pods
 from agent.formats.protocols.nri import Runtime
 from agent.node.service_manager import ServiceManager
 from agent.policy.reconcile.holding import ANNOTATION
@@ -199,3 +203,56 @@ def test_systemd_is_notified_once_nri_is_connected_or_wait_times_out(tmp_path, s
                 assert not is_ready()
                 node.runtime.shake_hands()
             wait_until(is_ready)
+
+
+# --- what `status` and `explain` show ---
+
+
+def show_large_pod(node):
+    """Return the pod's explanation, the cells of its row in `status`, and its entry in the JSON status."""
+    (explained,) = node.daemon.call("explain", {"pod": LARGE.namespaced_name})["pods"]
+    status = filter_status(node.daemon.call("status", {}), [LARGE.namespaced_name])
+    heads, row, *_ = format_pod_table(status)
+    return (
+        explained,
+        dict(zip(click.unstyle(heads).split(), click.unstyle(row).split(), strict=True)),
+        status["pods"][0],
+    )
+
+
+def test_held_pod_is_shown_as_waiting_and_on_no_cpus(tmp_path):
+    with gated(tmp_path, unplaced="wait") as node:
+        node.list_pod(LARGE)
+        assert create_container(node).code == 2
+        wait_until(lambda: show_large_pod(node)[1]["STATUS"] == "waiting")
+        explained, row, entry = show_large_pod(node)
+        heading, reason, *details = explained["text"].splitlines()
+        assert heading.endswith("Guaranteed, waiting")
+        assert "needs 7 exclusive CPUs; 6 are free" in reason
+        assert "  app  waits to start" in details
+        assert "(shared)" not in explained["text"]
+        assert (explained["json"]["admitted"], explained["json"]["state"]) == (True, "waiting")
+        assert (row["CPUS"], row["KIND"], row["NUMA"]) == ("-", "-", "-")
+        assert entry["containers"][0]["cpus"] == "0,2-7"
+        page = render_pods(attach_measurements_to_pods(node.daemon.call("status", {})), {})
+        assert "Waiting pods (1)" in page
+        assert LARGE.name not in page.partition("Shared pods")[2]
+
+
+@pytest.mark.parametrize("cause", ["never held", "annotated", "started while disconnected"])
+def test_unplaced_pod_that_may_start_is_shown_in_the_shared_pool(tmp_path, cause):
+    with gated(tmp_path, unplaced="wait") as node:
+        node.list_pod(LARGE)
+        if cause != "never held":
+            assert create_container(node).code == 2
+            wait_until(lambda: show_large_pod(node)[1]["STATUS"] == "waiting")
+        if cause == "annotated":
+            node.list_pod(replace(LARGE, annotations={ANNOTATION: "share"}))
+            assert create_container(node).code == 0
+        elif cause == "started while disconnected":
+            node.list_pod(LARGE, running="app")
+        wait_until(lambda: show_large_pod(node)[1]["STATUS"] == "unplaced")
+        explained, row, entry = show_large_pod(node)
+        assert explained["text"].splitlines()[0].endswith("Guaranteed, unplaced")
+        assert "app  CPUs 0,2-7 (shared)" in explained["text"]
+        assert (row["CPUS"], "waiting" in entry) == ("0,2-7", False)

@@ -64,7 +64,7 @@ def test_rejection_omits_unrelated_resize(host: Node) -> None:
 
 def test_explain_output_mentions_resize_of_running_pod(deferred: Node) -> None:
     text = explain(deferred.managers, deferred.node, deferred.state, deferred.record("cache").pod).text
-    assert "note: resize deferred: needs " in text
+    assert "\n  resize deferred: needs " in text
 
 
 @pytest.mark.parametrize("edit", ["cpu=4 memory=28Gi", "cpu=99 memory=28Gi", "cpu=4 memory=32Gi"])

@@ -104,6 +104,19 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
+    "ways-out": Check(
+        "2",
+        4,
+        "vm:kubelet",
+        (
+            "agent/daemon/leaving.py",
+            "agent/migration/unpin.py",
+            "agent/node/cgroups/stored_cpusets.py",
+            "agent/policy/cgroups/leaving.py",
+            "tests/node_vm/inside_ways_out.py",
+        ),
+        runs_on_oldest=False,
+    ),
     "overload": Check(
         "3",
         2,

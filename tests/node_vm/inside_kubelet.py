@@ -556,6 +556,7 @@ if __name__ == "__main__":
     from tests.node_vm.inside_rewrites import rewrites
     from tests.node_vm.inside_slices import slices
     from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
+    from tests.node_vm.inside_ways_out import ways_out
 
     run_steps(
         [start, pods, rewrites, restarts, delete, own_cpusets, pod_pool, migration, earlier_release],
@@ -570,6 +571,7 @@ if __name__ == "__main__":
             memory_without_pinfold,
             memory_with_pinfold,
             slices,
+            ways_out,
             twin_cri,
             twin_pinfold,
         ],

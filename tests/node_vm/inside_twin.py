@@ -56,13 +56,18 @@ def is_container(subject: str) -> bool:
     return "/" in subject and not subject.endswith("/sandbox")
 
 
+def open_device(group: Path) -> str:
+    """Return "opens" or "denied" for the device that the hook grants."""
+    said: str = sh("sh", "-c", f"echo $$ > {group}/cgroup.procs && true < {DEVICE}")["said"]
+    return "denied" if "not permitted" in said else said or "opens"
+
+
 def snapshot() -> dict[str, dict[str, str]]:
     pods = list_pods()
     found = read_pods(pods) | {"kubelet": {"restarts": properties("kubelet", "NRestarts")["NRestarts"]}}
     for subject, group in list_cgroups(pods).items():
         if is_container(subject):
-            opened = sh("sh", "-c", f"echo $$ > {group}/cgroup.procs && true < {DEVICE}")["said"]
-            found[subject]["device"] = "denied" if "not permitted" in opened else opened or "opens"
+            found[subject]["device"] = open_device(group)
     return found
 
 

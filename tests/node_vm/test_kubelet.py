@@ -14,7 +14,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     crun   after the reboot, with crun: 1 exclusive CPU, and a container `beside` with a fraction of a CPU
 
 Then `inside_twin.py` runs the same seeded pods under the static kubelet and under pinfold.
-`inside_memory.py` fills a NUMA node, with and without pinfold.
+`inside_memory.py` fills a NUMA node, with and without pinfold. `inside_ways_out.py` resizes pods after pinfold has left.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ SETTINGS_STAY = [
     for subject in ("burstable/burst", "guaranteed/fraction")
     for setting, value in {**TUNED, "device": "opens"}.items()
 ]
+# The twin grants the devices again after a reload and a resize, as a hotplug agent would. A release cannot know that.
+LATER_DEVICES = Allowed("release", "guaranteed/*", "device", lambda each: each.step in RELEASED)
 
 
 def exact_quota(everything: Seen, event: str) -> list[Allowed]:
@@ -276,7 +278,7 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
 @pytest.mark.parametrize("event", [*AGENT_STEPS, "daemon-reload", "resize"])
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
-    allowed = [*ALLOWED, *SETTINGS_STAY, allow_inherited_cpus("0-7"), *exact_quota(everything, event)]
+    allowed = [*ALLOWED, *SETTINGS_STAY, LATER_DEVICES, allow_inherited_cpus("0-7"), *exact_quota(everything, event)]
     if IS_OLD_LINUX:
         allowed.append(Allowed("parent-cpusets", "guaranteed", "cpuset.mems", lambda each: each.pinfold == "0-1"))
     assert unexplained(event, kubelet, pinfold, allowed) == []
@@ -298,9 +300,13 @@ def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event
 @pytest.mark.parametrize("event", AGENT_STEPS)
 def test_agent_changes_only_cpusets_and_quotas(everything: Seen, event: str) -> None:
     seen = step(everything, "twin_pinfold")
-    assert side_effects({name: seen[name] for name in seen["order"]}, event) == []
-    containers = [each for each in seen[event].values() if "device" in each]
-    assert {(each["device"], each["memory.oom.group"]) for each in containers} == {("opens", "1")}
+    updated = ["guaranteed/exclusive", "guaranteed/fraction"] if event in RELEASED else []  # they have a stored cpuset
+    revoked = [f"release changed device of {subject} from 'opens' to 'denied'" for subject in updated]
+    effects = side_effects({name: seen[name] for name in seen["order"]}, event)
+    assert sorted(effects) == (revoked if event == "release" else [])
+    containers = {subject: each for subject, each in seen[event].items() if "device" in each}
+    assert {each["device"] for subject, each in containers.items() if subject not in updated} == {"opens"}
+    assert {each["memory.oom.group"] for each in containers.values()} == {"1"}
 
 
 @pytest.mark.parametrize("event", RELEASED)
@@ -318,9 +324,8 @@ def test_daemon_reload_by_pinfold_keeps_the_oom_group(everything: Seen) -> None:
     assert {each["memory.oom.group"] for each in seen["purge"].values() if "device" in each} == {"1"}
 
 
-def test_release_without_an_agent_names_the_pods_whose_cpusets_stay_stored(everything: Seen) -> None:
-    said = step(everything, "twin_pinfold")["output"]["release"]["said"]
-    assert "before you resize them: default/guaranteed-node" in said
+def test_release_without_an_agent_leaves_no_pod_to_restart(everything: Seen) -> None:
+    assert "warning" not in step(everything, "twin_pinfold")["output"]["release"]["said"]
 
 
 def test_no_drop_in_outlives_its_container(everything: Seen) -> None:
@@ -344,6 +349,39 @@ def test_systemd_does_not_revert_a_shared_pool_that_was_written_directly(everyth
     assert (seen["first"]["cpus"], seen["problems"]) == (first["visitor"], [])
     for event, (before, after) in seen["events"].items():
         assert after == before, event
+
+
+@pytest.mark.exhaustive("ways-out")
+class TestWaysOut:
+    @pytest.fixture
+    def offline(self, everything: Seen) -> Seen:
+        return step(step(everything, "ways_out"), "release_without_agent")
+
+    def test_resize_after_a_release_confines_no_container(self, offline) -> None:
+        assert (offline["pinned"]["main"]["cpus"], offline["pinned"]["side"]["mems"]) == ("2", "0")
+        assert (offline["command"]["code"], "warning" in offline["command"]["said"]) == (0, False)
+        assert {(each["cpus"], each["mems"]) for each in offline["resized"].values()} == {("0-7", "0-1")}
+
+    def test_release_keeps_the_quota_that_the_kubelet_has_raised(self, offline) -> None:
+        quotas = {name: each["quota"] for name, each in offline["released"].items()}
+        assert (quotas, offline["pod quota"]) == (
+            {"main": "100000", "side": "30000", "late": "300000"},
+            "300000 100000",
+        )
+
+    def test_release_names_only_the_pod_whose_device_an_update_would_revoke(self, everything: Seen) -> None:
+        seen = step(everything, "ways_out")["release_with_agent"]
+        (warning,) = seen["response"]["warnings"]
+        assert warning.endswith("revoke devices from hooks; restart these pods before you resize them: default/gpu")
+        assert (seen["device"], seen["response"]["failed"]) == ("opens", {})
+        assert {(each["cpus"], each["mems"]) for each in seen["released"].values()} == {("0-7", "0-1")}
+
+    def test_rollback_does_not_confine_a_container_to_the_numa_node_that_it_has_outgrown(
+        self, everything: Seen
+    ) -> None:
+        seen = step(everything, "ways_out")["roll_back"]
+        assert (seen["command"]["code"], seen["before"]["gpu"]["mems"]) == (0, "0-1")
+        assert seen["exported"] == seen["updated"] == seen["before"]
 
 
 @pytest.mark.exhaustive("real-pages")

@@ -1,0 +1,77 @@
+"""A guest step that resizes pods after pinfold has left, so that systemd and containerd apply what they have stored.
+
+main   1 exclusive CPU, and a container `side` with a fraction of a CPU; systemd has loaded their cpusets
+late   1 exclusive CPU; grows while no agent runs
+gpu    has its cpuset in its spec since its creation, and a device from a hook; later outgrows its NUMA node
+grown  like `gpu`, but a resize has already revoked its device
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+from tests.node_vm.api_server import APIServer
+from tests.node_vm.guest import exhaustive, sh, until
+from tests.node_vm.inside_kubelet import KUBELET_CONFIG, change_mode, edit_kubelet_config, run, running
+from tests.node_vm.inside_memory import delete_pods, node_with_api_server, read, set_size, wait_for_mems
+from tests.node_vm.inside_slices import set_cpus
+from tests.node_vm.inside_twin import PERIOD, is_running, open_device, start_agent
+
+
+def release_without_agent(server: APIServer) -> dict[str, Any]:
+    start_agent()
+    set_cpus(server, main="1", side="300m")
+    late = set_cpus(server, late="1")
+    run("systemctl", "daemon-reload")
+    run("systemctl", "stop", "pinfold")
+    set_cpus(server, late="3")
+    seen = {"pinned": running(), "command": sh("pinfold", "release", "--apply"), "released": running()}
+    seen["pod quota"] = read(late.parent, "cpu.max")
+    set_cpus(server, main="2", side="400m")
+    seen["resized"] = running()
+    delete_pods(server, "main", "late")
+    return seen
+
+
+def release_with_agent(server: APIServer) -> dict[str, Any]:
+    PERIOD.write_text(PERIOD.read_text().replace("backend:", "nri: {required: true}, backend:"))
+    start_agent()
+    change_mode("pause", {"on": False})
+    gpu = set_size(server, "gpu", "1", 200)
+    set_size(server, "grown", "1", 64)
+    set_size(server, "grown", "1", 80)
+    return {"response": change_mode("release", {"apply": True}), "device": open_device(gpu), "released": running()}
+
+
+def roll_back(server: APIServer) -> dict[str, Any]:
+    """Let a container outgrow its NUMA node, and hand it to the static kubelet."""
+    import yaml  # installed with pinfold
+
+    change_mode("pause", {"on": False})
+    gpu = set_size(server, "gpu", "1", 1000)
+    wait_for_mems(gpu, "0-1")
+    until(lambda: running()["gpu"]["quota"] == "max", "no quota for gpu")
+    run("systemctl", "stop", "pinfold", "kubelet")
+    version = re.findall(r"v(1\.\d+)", sh("kubelet", "--version")["said"])[0]
+    seen = {"before": running()}
+    seen["command"] = sh("pinfold", "checkpoint", "export", "--kubelet-version", version, "--apply")
+    seen["exported"] = running()
+    (settings,) = re.findall(r"then start the kubelet:\n((?: .*\n)+)", seen["command"]["said"])
+    edit_kubelet_config(yaml.safe_load(settings))
+    weight = Path(f"/run/systemd/transient/{gpu.name}.d/50-CPUWeight.conf")  # runc sets it in every update
+    updated = weight.stat().st_mtime
+    run("systemctl", "start", "kubelet")
+    until(lambda: weight.stat().st_mtime > updated, "the kubelet's first update")
+    until(lambda: not is_running("runc"), "the end of that update")
+    return seen | {"updated": running()}
+
+
+@exhaustive("ways-out")
+def ways_out() -> Any:
+    config = KUBELET_CONFIG.read_text()
+    with node_with_api_server() as server:
+        seen = {step.__name__: step(server) for step in (release_without_agent, release_with_agent, roll_back)}
+    KUBELET_CONFIG.write_text(config)
+    return seen

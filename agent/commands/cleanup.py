@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from agent.config.load import load
 from agent.config.schema import Config, DevicePluginSection
 from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError, BadInputError
+from agent.file_types import exists
 from agent.installation.host import Host, delete
 from agent.kube.access import AccessError
 from agent.kube.active_pods import list_active_pods, list_containers, requests_tokens
@@ -32,6 +34,7 @@ from agent.kube.cleanup import (
     is_rolled_out,
     list_cleanup_pods,
     list_daemonsets,
+    read_node_warnings,
     remove_node_reports,
 )
 from agent.kube.client import HTTPClient
@@ -51,6 +54,8 @@ _POLL_SECONDS = 1.0
 _QUEUE_SECONDS = 30.0
 _LISTED_NODES = 20
 _LISTED_PODS = 100
+_TERMINATION_LOG = "/dev/termination-log"  # the kubelet copies it into the pod's status
+_TERMINATION_CHARACTERS = 3500  # the kubelet and the API server's warnings both cut at 4096
 # The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
 _STATE_FILES = (
     file_names.MODE,
@@ -142,9 +147,22 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
             _remove_device_plugin_files(values)
             for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
                 print_line(f"removed: {report}")
-    _warn_of_stranded_pods(server, node_name(values))
+    for line in _describe_stranded_pods(server, node_name(values)):
+        print_line(line, err=True)
+    _write_termination_message(values, result.get("warnings", ()))
     print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
+
+
+def _write_termination_message(config: Config, lines: Sequence[str]) -> None:
+    """In a pod, keep these lines in its status, because the log is deleted unread with the pod."""
+    path = Host(Path(config.node.root)).path(_TERMINATION_LOG)
+    text = "\n".join(lines)
+    if len(text) > _TERMINATION_CHARACTERS:
+        text = f"{text[:_TERMINATION_CHARACTERS].rpartition(' ')[0]} ... (too long to show in full)"
+    if text and exists(path):
+        with suppress(OSError):
+            path.write_text(text)
 
 
 def _remove_abandoned_socket(path: Path) -> None:
@@ -168,8 +186,8 @@ def _warn_of_kept_annotations(error: Exception) -> None:
     print_line(f"warning: a pod keeps pinfold's annotations: {error}", err=True)
 
 
-def _warn_of_stranded_pods(server: HTTPClient, node: str = "") -> None:
-    """Name the pods whose containers cannot start without an agent."""
+def _describe_stranded_pods(server: HTTPClient, node: str = "") -> Iterator[str]:
+    """Yield warnings that name the pods whose containers cannot start without an agent."""
     with_tokens, waiting = [], []
     try:
         for pod in list_active_pods(server, node):
@@ -181,15 +199,15 @@ def _warn_of_stranded_pods(server: HTTPClient, node: str = "") -> None:
             if any(requires_pinfold(annotations, container.get("name", "")) for container in list_containers(pod)):
                 waiting.append(name)
     except AccessError as error:
-        print_line(f"warning: cannot list the pods that request {CPU_TOKENS} or require pinfold: {error}", err=True)
+        yield f"warning: cannot list the pods that request {CPU_TOKENS} or require pinfold: {error}"
         return
-    _warn_of_pods(
+    yield from _describe_pods(
         with_tokens,
         f"pods that request {CPU_TOKENS} cannot start or restart their containers; recreate them without that request",
         "no controller replaces them. Once pinfold is uninstalled, remove the request from the manifests that have it, and "
         "run `kubectl delete pod`; to keep the pods, install pinfold again with devicePlugin.enabled",
     )
-    _warn_of_pods(
+    yield from _describe_pods(
         waiting,
         "pods that require pinfold cannot start or restart their containers where the runtime's validator is enabled",
         "disable the validator and restart the runtime, or recreate the pods once pinfold is uninstalled; "
@@ -197,11 +215,24 @@ def _warn_of_stranded_pods(server: HTTPClient, node: str = "") -> None:
     )
 
 
-def _warn_of_pods(names: list[str], effect: str, hint: str) -> None:
+def _describe_pods(names: list[str], effect: str, hint: str) -> Iterator[str]:
     if names:
         more = f", and {len(names) - _LISTED_PODS} more" if len(names) > _LISTED_PODS else ""
-        print_line(f"warning: without an agent, {effect}: {', '.join(sorted(names)[:_LISTED_PODS])}{more}", err=True)
-        print_line(f"hint: {hint}", err=True)
+        yield f"warning: without an agent, {effect}: {', '.join(sorted(names)[:_LISTED_PODS])}{more}"
+        yield f"hint: {hint}"
+
+
+def _warn_of_remaining_work(server: HTTPClient, namespace: str, config: Config) -> None:
+    """Name the pods that need the administrator, including those of the nodes' warnings, which Helm does not show."""
+    lines = list(_describe_stranded_pods(server))
+    try:
+        for node, warnings in sorted(read_node_warnings(server, namespace).items()):
+            lines += [f"warning: node {node}: {warning}" for warning in warnings]
+    except AccessError as error:
+        lines.append(f"warning: cannot read the warnings of the cleanup pods: {error}")
+    for line in lines:
+        print_line(line, err=True)
+    _write_termination_message(config, lines)  # Helm 3.17 prints no log, but the chart makes it print this
 
 
 def _is_agent_installed(server: HTTPClient) -> bool:
@@ -237,11 +268,14 @@ def _require_agent_uninstalled(server: HTTPClient) -> None:
 def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
     """Wait until the cleanup DaemonSets have unpinned the containers on all nodes. The exit status is 1 on timeout.
 
+    The command repeats the nodes' warnings, which name the pods to restart.
+
     \b
     Example:
       pinfold cleanup wait --namespace kube-system
     """
-    server = HTTPClient(resolve_apiserver_connection(load(config, parse_config_overrides(flags)).config))
+    values = load(config, parse_config_overrides(flags)).config
+    server = HTTPClient(resolve_apiserver_connection(values))
     deadline = time.monotonic() + timeout
     while True:
         try:
@@ -254,11 +288,11 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
                 raise
             found = []
         if found and all(map(is_rolled_out, found)):
-            _warn_of_stranded_pods(server)
+            _warn_of_remaining_work(server, namespace, values)
             print_line(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:
-            _warn_of_stranded_pods(server)  # the agents are gone nevertheless
+            _warn_of_remaining_work(server, namespace, values)  # the agents are gone nevertheless
             _require_pods_admitted(server, found)
             why = (
                 _describe_pending_nodes(server, namespace)

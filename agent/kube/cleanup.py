@@ -65,6 +65,17 @@ def find_unready_cleanup_pods(server: HTTPClient, namespace: str) -> Mapping[str
     }
 
 
+def read_node_warnings(server: HTTPClient, namespace: str) -> Mapping[str, Sequence[str]]:
+    """Return the lines of each successful cleanup's termination message, by node name. Raises AccessError."""
+    warnings = {}
+    for pod in list_cleanup_pods(server, namespace):
+        for status in pod.get("status", {}).get("initContainerStatuses", ()):
+            ended = status.get("state", {}).get("terminated", {})
+            if ended.get("exitCode") == 0 and ended.get("message"):
+                warnings[_node_name_of_pod(pod)] = ended["message"].splitlines()
+    return warnings
+
+
 def find_creation_failure(server: HTTPClient, daemonset: Object) -> str:
     """Return why the API server last rejected a pod of a DaemonSet; "" if it has all of its pods. Raises AccessError."""
     metadata, status = daemonset["metadata"], daemonset.get("status", {})

@@ -180,6 +180,30 @@ def test_wait_command_succeeds_only_when_every_node_is_released(cleanup, status,
     assert message in output
 
 
+@pytest.mark.parametrize("unreleased", [0, 1])
+def test_wait_command_repeats_the_warnings_of_the_nodes(cleanup, tmp_path, monkeypatch, unreleased):
+    (message := tmp_path / "dev/termination-log").parent.mkdir()
+    message.touch()
+    root = ("--set", f"node.root={tmp_path}")
+    warning = "restart these pods before you resize them: " + ", ".join(f"ns/db-{number}" for number in range(900))
+    result = {"applied": True, "changes": [], "failed": {}, "warnings": [warning]}
+    monkeypatch.setattr("agent.commands.cleanup.unpin_node", lambda *_, apply: result)
+    assert cleanup({DAEMONSETS: [], PODS: []}, "node", *root)[0] == 0
+    assert 3000 < len(message.read_bytes()) < 4096
+
+    pods = []
+    for node, code, text in (("n1", 0, message.read_text()), ("n2", 0, ""), ("n3", 1, "a traceback")):
+        ended = {"state": {"terminated": {"exitCode": code, "message": text}}}
+        status = {"phase": "Running", "initContainerStatuses": [ended]}
+        pods.append({**make_object(node), "spec": {"nodeName": node}, "status": status})
+    done = {**make_object("pinfold-cleanup"), "status": {"observedGeneration": 1, "desiredNumberScheduled": unreleased}}
+    objects = {DAEMONSETS: [done], PODS: [], "/api/v1/namespaces/ns/pods": pods}
+    code, output, _ = cleanup(objects, "wait", "-n", "ns", "--timeout=0", *root)
+    assert (code, output.count("warning:")) == (unreleased, 1)
+    for text in (output, message.read_text()):
+        assert "warning: node n1: restart these pods before you resize them: ns/db-0, ns/db-1," in text
+
+
 @pytest.mark.parametrize(("created", "message"), [(1, "pods: exceeded quota: small"), (2, "no ready cleanup pod")])
 def test_wait_command_says_why_a_missing_pod_was_last_rejected(cleanup, created, message):
     status = {"observedGeneration": 1, "desiredNumberScheduled": 2, "currentNumberScheduled": created}

@@ -65,6 +65,7 @@ subjects:
   - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ quote .Release.Namespace }}}
 ---
 # A pod that has not started has no log. Helm deletes it after the timeout, and prints this warning of the API server.
+# Helm 3.17 prints no log at all, so the second warning repeats the pod's termination message.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -83,11 +84,17 @@ spec:
         ([oldObject.status] + oldObject.status.?conditions.orValue([]).filter(each, each.type == "PodScheduled")
           + oldObject.status.?containerStatuses.orValue([]).map(each, has(each.state.waiting), each.state.waiting))
           .map(each, has(each.reason), string(each.reason) + ": " + string(each.?message.orValue("no details")))
+    - name: messages
+      expression: >
+        oldObject.status.?containerStatuses.orValue([]).map(each, string(each.?state.?terminated.?message.orValue("")))
+          .filter(each, each != "")
   validations:
     - expression: oldObject.status.phase != "Pending" && !has(oldObject.status.reason)
       messageExpression: >
         "pod pinfold-cleanup did not start on " + string(oldObject.spec.?nodeName.orValue("any node")) + ": "
           + (size(variables.reasons) == 0 ? "the node has not responded" : variables.reasons.join("; ").replace("\n", " "))
+    - expression: size(variables.messages) == 0
+      messageExpression: variables.messages.join("").replace("\n", " | ")
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

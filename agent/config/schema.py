@@ -674,7 +674,7 @@ class EnforcementSection(Section):
     """The kubelet's `cgroupRoot`. If it is `/`, pinfold searches for the pod cgroups."""
     runtimeEndpoint: str = ""
     """The CRI socket of the container runtime. The `cri` backend requires it. The `cgroup` backend uses it to detect
-    running containers sooner, and to update sandboxed containers."""
+    running containers sooner, to update sandboxed containers, and to replace stored cpusets."""
     sandboxedHandlers: list[str] = ["kata*"]
     """The runtime handlers whose containers run in a sandbox, as shell patterns. Such containers get their CPUs in their
     spec. `""` matches pods without a RuntimeClass. See `pinfold docs compatibility`."""

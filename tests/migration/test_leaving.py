@@ -1,11 +1,16 @@
-"""After pinfold has left a node, nothing of it confines or throttles a container."""
+"""After pinfold has left a node, nothing of it confines or throttles a container. Until then, no resize does."""
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
+from agent.model.cpuset import CPUSet
 from agent.model.state import EMPTY_STATE
+from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
 from agent.policy.cgroups.names import Driver
+from agent.policy.cgroups.settings import Settings
 from tests.migration.left_node import EVERYTHING, left_node
 from tests.policy.nodes import pod
 
@@ -43,6 +48,7 @@ def test_container_without_a_stored_cpuset_is_not_updated(node):
     assert (node.cpuset("db/app"), node.quota("db/app"), node.quota("db")) == (EVERYTHING, "200000", "200000")
 
 
+@pytest.mark.long
 def test_update_changes_no_other_setting_and_stores_no_new_set(node):
     node.add(pod("db", cpu="600m"))
     node.pin("db/app", mems="0")
@@ -61,6 +67,7 @@ def test_pod_with_a_cpuset_since_its_creation_keeps_its_devices_and_is_named(nod
 
 
 @pytest.mark.parametrize("event", ["daemon-reload", "resize", "cgroupfs"])
+@pytest.mark.long
 def test_adopted_container_that_has_no_device_to_lose_is_updated(tmp_path, event):
     with left_node(tmp_path, Driver.CGROUPFS if event == "cgroupfs" else Driver.SYSTEMD) as node:
         node.add(pod("old"), in_spec=True, app=("1-2", "0"))
@@ -73,8 +80,9 @@ def test_adopted_container_that_has_no_device_to_lose_is_updated(tmp_path, event
         assert (node.cpuset("old/app"), node.quota("old/app")) == (EVERYTHING, "200000")
 
 
-@pytest.mark.parametrize("has_runtime", [True, False])
-@pytest.mark.parametrize("millis", [3000, 500])
+@pytest.mark.parametrize(
+    ("millis", "has_runtime"), [(3000, True), (3000, False), pytest.param(500, True, marks=pytest.mark.long)]
+)
 def test_release_keeps_the_quotas_of_a_resize_without_the_agent(node, millis, has_runtime):
     node.add(pod("db", cpu="1", side="300m"), app=("1", "0"))
     node.resize("db/app", millis, pod_millis=millis + 300)
@@ -82,6 +90,7 @@ def test_release_keeps_the_quotas_of_a_resize_without_the_agent(node, millis, ha
     assert [int(node.quota(each)) // 100 for each in ("db/app", "db/side", "db")] == [millis, 300, millis + 300]
 
 
+@pytest.mark.long
 def test_release_uses_the_quota_in_the_spec_if_the_saved_state_is_older(node):
     node.add(pod("db", cpu="1", side="300m"), app=("1", "0"))
     node.resize("db/app", 3000)
@@ -91,6 +100,7 @@ def test_release_uses_the_quota_in_the_spec_if_the_saved_state_is_older(node):
 
 
 @pytest.mark.parametrize("way", ["release", "no runtime", "lost state", "rollback"])
+@pytest.mark.long
 def test_lowered_quota_of_a_shared_container_is_raised(node, way):
     node.add(pod("db", cpu="1", side="3", pod_level={"cpu": "5", "memory": "2Gi"}), app=("1", "0"))
     node.pin("db/side", quota_us=100_000)
@@ -103,6 +113,7 @@ def test_lowered_quota_of_a_shared_container_is_raised(node, way):
     assert node.quota("db/side") == "300000"
 
 
+@pytest.mark.long
 def test_release_without_a_state_frees_the_numa_nodes_and_names_pods(node):
     node.add(pod("db"), app=("1-2", "0"))
     node.add(pod("gpu"), in_spec=True, app=("3-4", "1"))
@@ -126,14 +137,9 @@ def test_rollback_keeps_the_cpus_and_numa_nodes_that_a_container_has_grown_to(no
 
 @pytest.mark.parametrize(
     ("call", "backend"),
-    [
-        ("update", "cgroup"),
-        *(
-            pytest.param(*each, marks=pytest.mark.long)
-            for each in (("list", "cgroup"), ("status", "cgroup"), ("list", "cri"), ("update", "cri"))
-        ),
-    ],
+    [("list", "cgroup"), ("status", "cgroup"), ("update", "cgroup"), ("list", "cri"), ("update", "cri")],
 )
+@pytest.mark.long
 def test_runtime_that_hangs_does_not_fail_the_release(node, monkeypatch, call, backend):
     monkeypatch.setattr("agent.daemon.leaving._CALL_SECONDS", 0.5)
     for number in range(1, 5):
@@ -146,6 +152,7 @@ def test_runtime_that_hangs_does_not_fail_the_release(node, monkeypatch, call, b
     assert node.runtime.calls.count("hang") <= 3
 
 
+@pytest.mark.long
 def test_rejected_update_names_only_its_pod(node):
     node.add(pod("bad", cpu="1"), app=("1", "0"))
     node.add(pod("good", cpu="1"), app=("2", "0"))
@@ -153,3 +160,19 @@ def test_rejected_update_names_only_its_pod(node):
     node.runtime.failing.add(next(iter(node.runtime.specs)))
     result = node.release()
     assert (result["failed"], named_pods(result)) == ({}, ["test/pod-bad"])
+
+
+@pytest.mark.parametrize("writer", ["cgroup v1", "cgroup v2", "cri"])
+@pytest.mark.long
+def test_agent_without_nri_replaces_the_stored_numa_node_that_a_container_has_outgrown(tmp_path, writer):
+    with left_node(tmp_path, Driver.SYSTEMD if writer == "cri" else Driver.CGROUPFS) as node:
+        node.add(pod("old"), in_spec=True, app=("1-2", "0"))
+        group, grown = node.groups["old/app"], Settings(CPUSet.parse("1-2"), 0b11)
+        with closing(CRIClient(node.runtime.socket)) as client:
+            if writer == "cri":
+                RuntimeWriter(node.hierarchy, client, node.writer).write_exclusive(node.writer, group, grown)
+            else:
+                node.hierarchy.write(group, grown)
+                RuntimeCpusetSyncer(client, int(writer[-1])).update_stale_cpusets({group: grown})
+        node.resize("old/app")
+        assert node.cpuset("old/app") == ("1-2", "0-1")

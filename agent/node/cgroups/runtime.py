@@ -344,11 +344,11 @@ class RuntimeCpusetSyncer:
     def __init__(self, client: CRIClient, hierarchy_version: int = 1) -> None:
         self._client = client
         self._is_v1 = hierarchy_version == 1
-        self._stored: dict[str, Cpuset] = {}
+        self._stored: dict[str, tuple[Cpuset, Settings]] = {}  # with the cgroup's settings at that time
 
     def update_stale_cpusets(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Update stale cpusets in the runtime. A failed update is retried on the next call."""
-        stored: dict[str, Cpuset] = {}
+        stored = {}
         for group, each in settings.items():
             parsed = parse_cgroup(group)
             if parsed is None or not parsed.container_id or parsed.inner:
@@ -356,13 +356,14 @@ class RuntimeCpusetSyncer:
             may_be_stale = (each.cpus or each.mems) if self._is_v1 else each.mems and not is_runtime_scope(group)
             if may_be_stale:
                 with suppress(CgroupError):
-                    stored[parsed.container_id] = self._sync(parsed.container_id, each)
+                    stored[parsed.container_id] = self._sync(parsed.container_id, each), each
         self._stored = stored
 
     def _sync(self, container_id: str, wanted: Settings) -> Cpuset:
         """Return the cpuset that is stored afterwards."""
-        known = self._stored.get(container_id)
-        if known is None:
+        known, before = self._stored.get(container_id, (None, wanted))
+        has_shrunk = before.cpus and wanted.cpus and before.cpus - wanted.cpus
+        if known is None or (known.cpus and has_shrunk):  # `pinfold release` may have widened it meanwhile
             known = self._client.read_spec(container_id).cpuset
         has_lost_cpus = self._is_v1 and wanted.cpus and not known.cpus <= wanted.cpus
         if not has_lost_cpus and not known.would_confine(Cpuset(mems=wanted.mems or 0)):

@@ -395,3 +395,14 @@ def test_running_pod_is_adopted_although_the_gate_has_written_an_outdated_pool(t
         node.daemon.call("look", {})
         cpus = {uid: node.kernel.read(group / "cpuset.cpus.effective") for uid, group in groups.items()}
         assert cpus == {"cache": "6-7", "proxy": "0,2-5"}
+
+
+def test_update_does_not_restore_the_numa_node_that_a_container_has_outgrown(tmp_path):
+    two_nodes = machine({0: "0-3", 1: "4-7"}, {0: {"memory": 4 << 30}, 1: {"memory": 4 << 30}})
+    with gated(tmp_path, rules(managers(two_nodes, memory_policy="Static"))) as node:
+        node.list_pod(pod("db", cpu="1", memory="5Gi"))
+        assert node.runtime.events & 1 << (Event.UPDATE_CONTAINER - 1)
+        update = request("db")
+        update.container.linux.resources.cpu.mems = "0"  # from a static kubelet
+        updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", update).payload)
+        assert [entry.linux.resources.cpu for entry in updated.update] == [nri.LinuxCPU(mems="0-1")]

@@ -148,3 +148,12 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
     assert runtime.asked == ["a", "b", "c"]
     hold("0")
     assert runtime.updates == [("a", "0-1"), ("a", "0")]
+
+
+def test_cpuset_that_a_release_has_stored_is_updated_when_pinning_resumes():
+    runtime: Any = StoringRuntime(a="1")
+    syncer, group = RuntimeCpusetSyncer(runtime), pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid") / ("a" * 64)
+    syncer.update_stale_cpusets({group: Settings(CPUSet.parse("0-3"))})
+    runtime.cpus["a" * 64] = CPUSet.parse("0-3")
+    syncer.update_stale_cpusets({group: Settings(CPUSet.parse("1"))})
+    assert runtime.updates == [("a", "1")]

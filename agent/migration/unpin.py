@@ -215,7 +215,7 @@ def _unpin_sandboxes(
     for container_id, key in containers.items():
         record = target.state.pods.get(key.pod)
         try:
-            spec = runtime.read_spec(container_id)
+            spec = runtime.read_spec(container_id, with_adjustments=True)
             if spec.cpuset.cpus:
                 settings = sandbox_settings(target, key)
                 if record is not None:

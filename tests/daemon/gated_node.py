@@ -73,10 +73,12 @@ def gated_node(
     period: float = 60.0,
     port: int = 0,
     backend: str = "cgroup",
+    required: bool = False,
 ) -> Iterator[Node]:
     """Run a test node.
 
     gate: whether `enforcement.nri` is configured.
+    required: `enforcement.nri.required`.
     period: the interval at which the agent polls the kubelet and checks cgroups.
     """
     with real_parent(frozenset({"cpuset", "cpu", "memory"})) as (hierarchy, parent):
@@ -91,7 +93,7 @@ def gated_node(
                 "parent": f"{parent}/pinfold",
                 "kubeletCgroupRoot": f"/{parent}",
                 "periodSeconds": period,
-                "nri": {"socket": str(runtime.nri_socket), "waitSeconds": 1.0} if gate else None,
+                "nri": {"socket": str(runtime.nri_socket), "waitSeconds": 1.0, "required": required} if gate else None,
             }
             config: dict[str, Any] = {
                 "node": {"root": "/", "kubeletRoot": str(directory / "kubelet")},

@@ -6,6 +6,7 @@ applied while the status still shows the old values. Each setting is therefore s
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -113,10 +114,18 @@ class CRIClient:
                 found[each.id] = ContainerCgroup(uid, name)
         return found
 
-    def read_spec(self, container_id: str) -> StoredSpec:
-        """Return what the runtime has stored for the container. Raises the same errors as `update`."""
-        status = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id)).status
+    def read_spec(self, container_id: str, *, with_adjustments: bool = False) -> StoredSpec:
+        """Return what the runtime has stored for the container. Raises the same errors as `update`.
+
+        with_adjustments: also find a cpuset that NRI has set at the container's creation. containerd omits that from the status
+            until the first update, and shows it only in the much larger verbose response.
+        """
+        request = cri.ContainerStatusRequest(container_id=container_id, verbose=with_adjustments)
+        response = self._call(self._stub.ContainerStatus, request)
+        status = response.status
         resources = status.resources.linux
+        if not (resources.cpuset_cpus or resources.cpuset_mems):
+            resources.MergeFrom(_decode_adjustments(response.info.get("info", "")))
         try:
             cpuset = Cpuset(CPUSet.parse(resources.cpuset_cpus), CPUSet.parse(resources.cpuset_mems).mask)
         except CPUListError as error:
@@ -372,6 +381,20 @@ class RuntimeCpusetSyncer:
         update = Settings(wanted.cpus if known.cpus else None, wanted.mems if known.mems else None)
         self._client.update_spec(container_id, update)
         return Cpuset(update.cpus or known.cpus, update.mems or known.mems)
+
+
+def _decode_adjustments(info: str) -> cri.LinuxContainerResources:
+    """Return the cpuset and quota of the OCI spec in a verbose status; nothing if the spec is missing or has no cpuset."""
+    with suppress(ValueError, LookupError, TypeError, AttributeError):  # the CRI does not define this JSON
+        cpu = json.loads(info)["runtimeSpec"]["linux"]["resources"]["cpu"]
+        if cpu.get("cpus") or cpu.get("mems"):
+            return cri.LinuxContainerResources(
+                cpuset_cpus=cpu.get("cpus"),
+                cpuset_mems=cpu.get("mems"),
+                cpu_quota=cpu.get("quota"),
+                cpu_period=cpu.get("period"),
+            )
+    return cri.LinuxContainerResources()
 
 
 def _build_update_messages(settings: Settings) -> list[cri.LinuxContainerResources]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
@@ -111,7 +112,8 @@ class StoredCpusets:
         is_rollback: bool,
     ) -> None:
         runtime = self._require_runtime()
-        spec = runtime.read_spec(key.instance)
+        read_spec = partial(runtime.read_spec, key.instance, with_adjustments=True)
+        spec = read_spec()
         if spec.pod:
             remaining.names[key.pod] = spec.pod
         self._undo_lowered_quota(group, spec)
@@ -128,13 +130,13 @@ class StoredCpusets:
             return
 
         def was_resized() -> bool:
-            now = runtime.read_spec(key.instance)
+            now = read_spec()
             has_quota = now.quota_us in (spec.quota_us, update.quota_us)
             return not has_quota or (now.shares, now.memory_bytes) != (spec.shares, spec.memory_bytes)
 
         with self._preserve_settings(group, update, was_resized):
             runtime.update_spec(key.instance, update)
-        after = replace(container, spec=runtime.read_spec(key.instance), loaded=self._read_loaded(group))
+        after = replace(container, spec=read_spec(), loaded=self._read_loaded(group))
         if after.is_at_risk:
             raise NotEffectiveError(str(group), "the runtime accepted the update, but the old cpuset is still stored")
 

@@ -85,6 +85,21 @@ def test_cri_backend_creates_containers_on_allocated_cpus(runtime: Containerd, t
         assert node.start("db", 1, attempt=1) == "1"
 
 
+def test_resize_after_a_release_does_not_restore_the_cpuset_that_nri_has_set(
+    runtime: Containerd, tmp_path: Path
+) -> None:
+    """containerd's status does not show that cpuset."""
+    with gated_node(runtime, tmp_path, required=True) as node:
+        assert node.start("db", 1) == "1"
+        assert "warnings" not in node.agent.control.call("release", {"apply": True})
+        node.agent.kill()
+        db, hierarchy = node.containers["db"], detect_hierarchy(Path("/sys/fs/cgroup"))
+        node.runtime.call("UpdateContainerResources", {1: db, 2: {4: 1 << 27}})
+        seen = hierarchy.observe(pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid-db", node.root) / db)
+        assert (len(seen.effective) > 1, seen.quota_us) == (True, 100_000)
+        node.agent.start()
+
+
 def test_only_a_sandboxed_handler_gets_cpus_in_its_spec(node: Node) -> None:
     node.start("vm", 1, handler="kata-runc")
     node.start("web")

@@ -32,7 +32,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError, RuntimeCallE
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import Instances, scan_kubepods_cgroups
 from agent.node.cgroups.units import UnitWriter
-from agent.policy.cgroups.leaving import decide_released_settings
+from agent.policy.cgroups.leaving import SavedRelease, decide_released_settings
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.pins import Pin
 from agent.policy.cgroups.settings import Settings
@@ -153,8 +153,8 @@ class _ReleasePass:
                 seen = enforcement.enforcer.observe()
                 observed = {key: each for key, each in seen.groups.items() if parse_cgroup(seen.paths[key]) is not None}
                 sharers = EnforcementTarget(state, machine).limit_sharers
-                saved = enforcement.get_intents(target)
-                overrides = decide_released_settings(saved, observed, spec_quotas, sharers, machine.nodes_with_memory)
+                saved = SavedRelease(intents=enforcement.get_intents(target), pods=target.pods, sharers=sharers)
+                overrides = decide_released_settings(saved, observed, spec_quotas, machine.nodes_with_memory)
                 target = replace(target, overrides=overrides)
             pins = enforcement.plan_writes(target)
             if not self.apply:

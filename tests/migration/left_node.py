@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import threading
@@ -35,7 +36,13 @@ SETS = {"AllowedCPUs": "cpuset_cpus", "AllowedMemoryNodes": "cpuset_mems"}
 
 
 class Containerd(SandboxRuntime):
-    """hanging: the names of the calls that never return."""
+    """A runtime whose status has the start time and the pod's name.
+
+    hanging: the names of the calls that never return.
+    hides_adjustments: only the verbose status has the cpusets, as if NRI had set them at the containers' creation.
+    """
+
+    hides_adjustments = False
 
     def __init__(self, socket):
         super().__init__(socket)
@@ -57,6 +64,12 @@ class Containerd(SandboxRuntime):
         if request.container_id not in self.specs:
             context.abort(grpc.StatusCode.NOT_FOUND, "not found")
         response = super().ContainerStatus(request, context)
+        if self.hides_adjustments:
+            shown = response.status.resources.linux
+            cpu = {"cpus": shown.cpuset_cpus, "mems": shown.cpuset_mems, "quota": shown.cpu_quota}
+            shown.cpuset_cpus = shown.cpuset_mems = ""
+            if request.verbose:
+                response.info["info"] = json.dumps({"runtimeSpec": {"linux": {"resources": {"cpu": cpu}}}})
         response.status.started_at = STARTED * 10**9
         uid, _ = self.containers[request.container_id]
         response.status.labels.update({"io.kubernetes.pod.namespace": "test", "io.kubernetes.pod.name": f"pod-{uid}"})

@@ -59,8 +59,10 @@ def test_update_changes_no_other_setting_and_stores_no_new_set(node):
     assert (node.spec("db/app").cpuset_cpus, node.spec("db/app").cpuset_mems) == ("", EVERYTHING[1])
 
 
-def test_pod_with_a_cpuset_since_its_creation_keeps_its_devices_and_is_named(node):
+@pytest.mark.parametrize("through_nri", [False, True])
+def test_pod_with_a_cpuset_since_its_creation_keeps_its_devices_and_is_named(node, through_nri):
     node.add(pod("gpu"), in_spec=True, app=("1-2", "0"))
+    node.runtime.hides_adjustments = through_nri
     result = node.release()
     assert (result["failed"], named_pods(result), node.revoked) == ({}, ["test/pod-gpu"], set())
     assert node.cpuset("gpu/app") == EVERYTHING
@@ -111,6 +113,14 @@ def test_lowered_quota_of_a_shared_container_is_raised(node, way):
             EMPTY_STATE if way == "lost state" else None, **({"runtimeEndpoint": ""} if way == "no runtime" else {})
         )
     assert node.quota("db/side") == "300000"
+
+
+@pytest.mark.long
+def test_sidecar_with_a_higher_limit_than_its_pod_does_not_raise_the_pods_quota(node):
+    node.add(pod("db", cpu="1", side="500m", pod_level={"cpu": "2", "memory": "2Gi"}), app=("1", "0"))
+    node.resize("db/side", 4000)
+    node.release()
+    assert (node.quota("db/side"), node.quota("db")) == ("200000", "200000")
 
 
 @pytest.mark.long

@@ -18,7 +18,7 @@ from agent.node.cgroups.drop_ins import DropIns
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NotEffectiveError, RuntimeCallError
 from agent.node.cgroups.files import CgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.kubepods import has_crun_subgroup, scan_kubepods_cgroups
+from agent.node.cgroups.kubepods import Instances, has_crun_subgroup, scan_kubepods_cgroups
 from agent.node.cgroups.preserve import preserve_other_settings
 from agent.node.cgroups.systemd import NoSuchUnitError, SystemdBus, SystemdError
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
@@ -61,11 +61,11 @@ class StoredCpusets:
         is_rollback: the static kubelet takes over. It updates every container when it starts, so no device can be saved.
         """
         remaining = Remaining()
-        containers: dict[str, ContainerCgroup] = {}
+        containers: Instances = {}
         unreachable: CgroupError | None = None
         groups = self._find_container_cgroups(kubepods)
         try:
-            containers |= self._require_runtime().list_containers() if groups else {}
+            containers = self._require_runtime().list_containers() if groups else {}
         except RuntimeCallError as error:
             unreachable = error
         suspect = grants.holders if self.runtime is not None else ()

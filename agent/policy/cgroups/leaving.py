@@ -11,9 +11,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from agent.model.cpuset import CPUSet, NodeMask
+from agent.model.pod import Pod
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings
+from agent.policy.pods.cpu_limits import pod_limit_millis
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,60 +97,76 @@ def may_have_devices_from_hooks(container: LeftContainer, rewritten_seconds: flo
     return loaded.cpus in (CPUSet(), spec.cpuset.cpus) and loaded.mems in (0, spec.cpuset.mems)
 
 
-def decide_released_settings(
-    released: Intents,
-    observed: Mapping[CgroupKey, Observed],
-    spec_quotas: Mapping[str, int],
-    sharers: Mapping[str, Collection[str]],
-    nodes: NodeMask,
-) -> dict[CgroupKey, Settings]:
-    """Return the settings that override `released` in the kubelet's cgroups, because the saved state can be outdated or lost.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedRelease:
+    """What the saved state says about a released node. It can be outdated, or empty."""
 
-    The kubelet may have resized pods since the agent stopped, so no quota is lowered.
+    intents: Intents
+    pods: Mapping[str, Pod]  # by UID
+    sharers: Mapping[str, Collection[str]]  # by UID: the names of the containers whose quotas pinfold may have lowered
+
+    def quota_of(self, key: CgroupKey) -> int | None:
+        """Return the quota for the saved limit; None if pinfold has never changed this cgroup's quota."""
+        return self.intents.of(key).settings.quota_us
+
+
+def decide_released_settings(
+    saved: SavedRelease, observed: Mapping[CgroupKey, Observed], spec_quotas: Mapping[str, int], nodes: NodeMask
+) -> dict[CgroupKey, Settings]:
+    """Return the settings that override the saved ones in the kubelet's cgroups.
+
+    The kubelet may have resized pods since the agent stopped, so its quotas stay. Every container gets all NUMA nodes.
 
     spec_quotas: the quotas that the kubelet has put into the containers' specs, by container ID, where they are known.
-    sharers: the names of the containers whose quotas pinfold may have lowered, by pod UID.
     nodes: the NUMA nodes with memory.
     """
-    settings: dict[CgroupKey, Settings] = {}
+    containers = {key: seen for key, seen in observed.items() if isinstance(key, ContainerCgroup)}
     growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their saved limits
-    for key, seen in observed.items():
-        if not isinstance(key, ContainerCgroup):
-            continue
-        saved_us = released.of(key).settings.quota_us
-        spec_us = spec_quotas.get(key.instance, NO_LIMIT)
-        pod_sharers = sharers.get(key.pod, ())
-        if not key.container and seen.quota_us != NO_LIMIT:
-            saved_us = _bound_quota_of_unnamed(released, key.pod, pod_sharers, seen)
-        may_be_lowered = not key.container or key.container in pod_sharers
-        quota_us = _decide_container_quota(seen.quota_us, saved_us, spec_us, may_be_lowered=may_be_lowered)
+    for key in containers:
+        saved_us = saved.quota_of(key) or NO_LIMIT
+        if saved_us != NO_LIMIT and not key.inner:
+            growth_us[key.pod] += max(spec_quotas.get(key.instance, NO_LIMIT) - saved_us, 0)
+
+    settings: dict[CgroupKey, Settings] = {}
+    for pod, seen in observed.items():
+        if isinstance(pod, PodCgroup):
+            settings[pod] = Settings(quota_us=_decide_pod_quota(saved, pod, seen, growth_us[pod.pod]))
+    for key, seen in containers.items():
+        quota_us = _decide_container_quota(saved, key, seen, spec_quotas.get(key.instance, NO_LIMIT))
+        pod_us = settings.get(PodCgroup(key.pod), Settings()).quota_us or NO_LIMIT
+        if quota_us is not None and pod_us != NO_LIMIT:  # cgroup v1 rejects a quota above the parent's
+            quota_us = min(quota_us, pod_us)
         is_confined = seen.mems and nodes & ~seen.mems
         settings[key] = Settings(mems=nodes if is_confined else None, quota_us=quota_us)
-        if saved_us is not None and NO_LIMIT < saved_us < spec_us and not key.inner:
-            growth_us[key.pod] += spec_us - saved_us
-    for key, seen in observed.items():
-        if isinstance(key, PodCgroup) and (saved_us := released.of(key).settings.quota_us) is not None:
-            if seen.quota_us != NO_LIMIT:  # pinfold only removes a pod's quota, so this is the kubelet's
-                settings[key] = Settings(quota_us=seen.quota_us)
-            elif saved_us != NO_LIMIT:
-                settings[key] = Settings(quota_us=saved_us + growth_us[key.pod])
     return settings
 
 
-def _decide_container_quota(
-    current_us: int | None, saved_us: int | None, spec_us: int, *, may_be_lowered: bool
-) -> int | None:
-    """Return a container's quota; None if pinfold has never changed it. NO_LIMIT is below every quota in `max`."""
-    if current_us is None or saved_us is None:
+def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, growth_us: int) -> int | None:
+    saved_us = saved.quota_of(key)
+    if saved_us is None:
+        return None
+    if seen.quota_us != NO_LIMIT:  # pinfold only removes a pod's quota, so this is the kubelet's
+        return seen.quota_us
+    if saved_us == NO_LIMIT or pod_limit_millis(saved.pods[key.pod]):
+        return saved_us
+    return saved_us + growth_us
+
+
+def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Observed, spec_us: int) -> int | None:
+    """Return a container's quota, or None to leave it. In `max`, any quota wins over NO_LIMIT."""
+    saved_us, current_us = saved.quota_of(key), seen.quota_us
+    sharers = saved.sharers.get(key.pod, ())
+    if current_us is None:
         return None
     if current_us == NO_LIMIT:
-        return max(saved_us, spec_us)
-    if spec_us == NO_LIMIT and may_be_lowered:
+        return None if saved_us is None else max(saved_us, spec_us)
+    if (
+        not key.container
+    ):  # only the runtime knows which container this is, so it gets the highest limit that it can have
+        limits = [saved.quota_of(ContainerCgroup(key.pod, name)) or NO_LIMIT for name in sharers]
+        return max(current_us, *limits) if limits and current_us not in limits else None
+    if saved_us is None:
+        return None
+    if spec_us == NO_LIMIT and key.container in sharers:
         return max(current_us, saved_us)
     return max(current_us, spec_us)
-
-
-def _bound_quota_of_unnamed(released: Intents, uid: str, sharers: Collection[str], seen: Observed) -> int | None:
-    """Return the highest limit that a container can have if only the runtime, which does not answer, knows its name."""
-    limits = [released.of(ContainerCgroup(uid, name)).settings.quota_us or NO_LIMIT for name in sharers]
-    return None if seen.quota_us in limits else max(limits, default=None)

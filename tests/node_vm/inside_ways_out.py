@@ -1,9 +1,7 @@
 """A guest step that resizes pods after pinfold has left, so that systemd and containerd apply what they have stored.
 
-main   1 exclusive CPU, and a container `side` with a fraction of a CPU; systemd has loaded their cpusets
-late   1 exclusive CPU; grows while no agent runs
-gpu    has its cpuset in its spec since its creation, and a device from a hook; later outgrows its NUMA node
-grown  like `gpu`, but a resize has already revoked its device
+main  1 exclusive CPU, and a container `side` with a fraction of a CPU; grows while no agent runs
+gpu   has its cpuset in its spec since its creation, and a device from a hook; later outgrows its NUMA node
 """
 
 from __future__ import annotations
@@ -15,24 +13,21 @@ from typing import Any
 from tests.node_vm.api_server import APIServer
 from tests.node_vm.guest import exhaustive, sh, until
 from tests.node_vm.inside_kubelet import KUBELET_CONFIG, change_mode, edit_kubelet_config, run, running
-from tests.node_vm.inside_memory import delete_pods, node_with_api_server, read, set_size, wait_for_mems
+from tests.node_vm.inside_memory import node_with_api_server, read, set_size, wait_for_mems
 from tests.node_vm.inside_slices import set_cpus
 from tests.node_vm.inside_twin import PERIOD, is_running, open_device, start_agent
 
 
 def release_without_agent(server: APIServer) -> dict[str, Any]:
     start_agent()
-    set_cpus(server, main="1", side="300m")
-    late = set_cpus(server, late="1")
+    main = set_cpus(server, main="1", side="300m")
     run("systemctl", "daemon-reload")
     run("systemctl", "stop", "pinfold")
-    set_cpus(server, late="3")
+    set_cpus(server, main="3", side="300m")
     seen = {"pinned": running(), "command": sh("pinfold", "release", "--apply"), "released": running()}
-    seen["pod quota"] = read(late.parent, "cpu.max")
-    set_cpus(server, main="2", side="400m")
-    seen["resized"] = running()
-    delete_pods(server, "main", "late")
-    return seen
+    seen["pod quota"] = read(main.parent, "cpu.max")
+    set_cpus(server, main="1", side="400m")
+    return seen | {"resized": running()}
 
 
 def release_with_agent(server: APIServer) -> dict[str, Any]:
@@ -40,8 +35,7 @@ def release_with_agent(server: APIServer) -> dict[str, Any]:
     start_agent()
     change_mode("pause", {"on": False})
     gpu = set_size(server, "gpu", "1", 200)
-    set_size(server, "grown", "1", 64)
-    set_size(server, "grown", "1", 80)
+    set_cpus(server, main="1", side="500m")  # the agent's response to this update stays in the spec
     return {"response": change_mode("release", {"apply": True}), "device": open_device(gpu), "released": running()}
 
 

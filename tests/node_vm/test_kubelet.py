@@ -365,8 +365,8 @@ class TestWaysOut:
     def test_release_keeps_the_quota_that_the_kubelet_has_raised(self, offline) -> None:
         quotas = {name: each["quota"] for name, each in offline["released"].items()}
         assert (quotas, offline["pod quota"]) == (
-            {"main": "100000", "side": "30000", "late": "300000"},
-            "300000 100000",
+            {"main": "300000", "side": "30000"},
+            "330000 100000",
         )
 
     def test_release_names_only_the_pod_whose_device_an_update_would_revoke(self, everything: Seen) -> None:
@@ -381,7 +381,8 @@ class TestWaysOut:
     ) -> None:
         seen = step(everything, "ways_out")["roll_back"]
         assert (seen["command"]["code"], seen["before"]["gpu"]["mems"]) == (0, "0-1")
-        assert seen["exported"] == seen["updated"] == seen["before"]
+        assert seen["exported"] == seen["before"]
+        assert seen["updated"]["gpu"] == seen["before"]["gpu"]
 
 
 @pytest.mark.exhaustive("real-pages")

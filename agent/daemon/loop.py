@@ -400,6 +400,8 @@ class Daemon:
             parent_error = self._enforcement.own.parent_cpuset_error(target.machine.topology.all)
             for description in self._recorder.record_drift(result):
                 self._outputs.publisher.record_reverted_drift(description)
+            if result.drift and self._recorder.awaits_resize:
+                self._observer.refresh_sources()
             self._status.mispinned = len(result.faults) + len(result.starved)
             warnings = self._features.call("cgroups", "problems", self._enforcement.problems)
             self._recorder.record_enforcement(result, parent_error, warnings or ())

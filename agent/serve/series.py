@@ -157,7 +157,8 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_drift_repairs_total",
-        "Cgroup settings restored after another program changed them, by the program suspected of making the change.",
+        "Cgroup settings restored after another program changed them, by the program suspected of making the change. "
+        "A resize does not count, so `kubelet` stays 0.",
         {"writer": ("systemd", "kubelet", "kernel", "unknown")},
     ),
     MetricDefinition(

@@ -18,7 +18,12 @@ for pid in $(cat cgroup.procs); do echo $pid > ../sandbox/cgroup.procs; done
 """
 
 
+def count_drift_repairs(cluster):
+    return sum(cluster.metric(f'pinfold_drift_repairs_total{{writer="{name}"}}') for name in ("kubelet", "unknown"))
+
+
 def check_that_resizes_end(cluster):
+    repairs = count_drift_repairs(cluster)
     read_quota = ("exec", "app", "--", "cat", "/sys/fs/cgroup/cpu/cpu.cfs_quota_us")
     for cpu, quota_us in ("500m", 50_000), ("1", -1), ("1200m", 120_000), ("1", -1):
         resize(cluster, cpu)
@@ -28,6 +33,7 @@ def check_that_resizes_end(cluster):
         if allocated := cluster.pod("app")["status"].get("allocatedResources"):  # from Kubernetes 1.36
             assert allocated["cpu"] == cpu, "the field that `pod-status-limit` recommends"
     assert (cluster.restarts("app"), "StartedUnpinned" in cluster.events("app")) == (0, False)
+    assert count_drift_repairs(cluster) == repairs, "a resize is not drift"
 
 
 @pytest.fixture

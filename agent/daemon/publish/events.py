@@ -24,7 +24,9 @@ from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
 from agent.policy.admission.referral import refer_to_explain
+from agent.policy.cgroups.drift import KUBELET
 from agent.policy.cgroups.names import CgroupKey
+from agent.policy.cgroups.resize_writes import DriftReview, review_drift
 from agent.policy.differences import RESIZE_REASONS
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
@@ -71,6 +73,7 @@ class EventRecorder:
         self._resizes = ResizeMetrics(counters)
         self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
         self._events = PodEvents(state_manager.state, repeat_unplaced=True)
+        self._drift = DriftReview()
 
     def record_decisions(self, previous_state: State, decisions: tuple[Decision, ...], duration_seconds: float) -> None:
         """Record the decisions of one state change in the log, the metrics and the decision log.
@@ -113,17 +116,23 @@ class EventRecorder:
 
         Return one line per change for the status page.
         """
+        self._drift = review_drift(self._drift, result.drift, self._state_manager.state.pods, time.monotonic())
         lines = []
-        for drift in result.drift:
-            self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
+        for drift in self._drift.to_report:
+            if drift.writer != KUBELET:  # a resize is not drift
+                self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
             facts = {"cgroup": drift.key, "setting": drift.setting, "writer": drift.writer}
-            # expected drift: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs from
-            # cpusets
-            level = logging.INFO if drift.writer in ("kubelet", "kernel") else logging.WARNING
+            # the kernel removes offline CPUs from cpusets
+            level = logging.INFO if drift.writer in (KUBELET, "kernel") else logging.WARNING
             log_event(_log, level, "drift repaired", **facts)
             when = datetime.now(UTC).isoformat(timespec="seconds")
             lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
         return tuple(lines)
+
+    @property
+    def awaits_resize(self) -> bool:
+        """Whether a cgroup has changed as in a resize that no pod source has reported yet."""
+        return bool(self._drift.undecided)
 
     def record_enforcement(
         self, result: EnforcementResult, parent_cpuset_error: AgentError | None, warnings: Iterable[str]

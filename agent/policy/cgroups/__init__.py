@@ -1,7 +1,8 @@
 """Pod cgroups: their names, their settings, and the writes that apply the allocations.
 
 intents.py computes the desired settings of each cgroup, pins.py orders the writes, and drift.py detects changes by
-other programs. tasks.py adjusts the settings to where a container's tasks are, and verification.py checks the result.
+other programs. resize_writes.py tells those from the kubelet's resizes.
+tasks.py adjusts the settings to where a container's tasks are, and verification.py checks the result.
 inheritance.py selects the cgroups that follow their parents instead of being written.
 sandboxes.py computes the spec of a container that has no cgroup on the host.
 leaving.py decides what is left to do when pinfold leaves the node.

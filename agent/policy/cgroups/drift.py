@@ -10,8 +10,9 @@ from typing import TypeAlias
 from agent.model.cpuset import CPUSet, node_ids
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.cgroups.pins import Pin
-from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, shares_differ
+from agent.policy.cgroups.settings import Observed, Settings, shares_differ
 
+KUBELET = "kubelet"  # the writer of a change that belongs to a resize; see `agent.policy.cgroups.resize_writes`
 Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, with their time; None if the write failed
 
 
@@ -66,9 +67,7 @@ def _detect_cgroup_drift(key: CgroupKey, written: Settings, observed: Observed) 
         writer = "systemd" if not observed.mems else "unknown"
         found.append(Drift(key, "mems", _format_numa_nodes(written.mems), _format_numa_nodes(observed.mems), writer))
     if written.quota_us is not None and observed.quota_us not in (None, written.quota_us):
-        # The kubelet restores the spec's quota on every resize, and runc does so on every update that includes a quota.
-        writer = "kubelet" if written.quota_us == NO_LIMIT else "unknown"
-        found.append(Drift(key, "quota", str(written.quota_us), str(observed.quota_us), writer))
+        found.append(Drift(key, "quota", str(written.quota_us), str(observed.quota_us)))
     if shares_differ(observed, written.shares):
         shown = f"{observed.shares}" if observed.shares is not None else f"weight {observed.weight}"
         found.append(Drift(key, "shares", str(written.shares), shown))

@@ -348,6 +348,13 @@ def _adjusted_container_quota(
     return None
 
 
+def find_kubelet_quota(key: PodCgroup | ContainerCgroup, pod: Pod) -> int | None:
+    """Return the CFS quota that the kubelet sets for a pod of this size; None for a container that is not in its spec."""
+    if isinstance(key, PodCgroup):
+        return _pod_cfs_quota(_compute_pod_request_and_limits(pod), quota_disabled=False)
+    return next((_quota_set_by_kubelet(pod, each) for each in pod.containers if each.name == key.container), None)
+
+
 def _quota_for_limit(limit_millis: int) -> int:
     return quota_of(limit_millis) if limit_millis else NO_LIMIT
 

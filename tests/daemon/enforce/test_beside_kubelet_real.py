@@ -150,15 +150,17 @@ def test_pods_keep_exclusive_cpus_during_kubelet_outage(beside: KubeletNode) -> 
     assert beside.agent.cpus() == {"db": "1"}
 
 
-def test_quota_rewritten_by_kubelet_is_reverted(beside: KubeletNode) -> None:
+def test_quota_of_the_kubelet_is_reverted_silently_and_another_with_a_warning(beside: KubeletNode) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid-db", beside.kubelet.root)
     cpu = next(path for path in beside.kubelet.hierarchy.directories(group) if (path / "cpu.shares").exists())
     (cpu / "cpu.cfs_quota_us").write_text("100000")
     wait_until(lambda: (cpu / "cpu.cfs_quota_us").read_text().strip() == "-1")
+    (cpu / "cpu.cfs_quota_us").write_text("77000")
+    wait_until(lambda: (cpu / "cpu.cfs_quota_us").read_text().strip() == "-1")
     beside.agent.until_logged("drift repaired")
-    beside.agent.until_logged('"kubelet"')
+    assert beside.agent.log().count("drift repaired") == 1
 
 
 def test_release_command_unpins_pods_until_resume_command(beside: KubeletNode) -> None:

@@ -80,8 +80,8 @@ RIGHT = Observed(MINE, MINE, 1, NO_LIMIT, 512, None, 4096)
         ),
         pytest.param(
             Observed(MINE, MINE, 1, 200_000, 512, None, 4096),
-            [("quota", "-1", "200000", "kubelet")],
-            id="the spec's quota was restored",
+            [("quota", "-1", "200000", "unknown")],
+            id="a quota appeared",
         ),
         pytest.param(
             Observed(MINE, MINE, 1, NO_LIMIT, None, 5, 8192),

@@ -1,6 +1,7 @@
 # Alert rules for Prometheus. Check with: promtool check rules docs/monitoring/alerts.yaml
 # They expect the target label `node` and the jobs pinfold and pinfold-queues, with or without a namespace.
 # See `pinfold docs monitoring`.
+# A rate stays high for its whole range after a fault. So `for` is at least twice that range, or a gauge ends the alert.
 groups:
   - name: pinfold
     rules:
@@ -88,8 +89,8 @@ groups:
           summary: "{{ $labels.writer }} keeps changing cgroups of {{ or $labels.node $labels.instance }}"
           description: "Two programs manage the same cgroups. The status page lists the last repairs."
       - alert: PinfoldIsolationGapLong
-        expr: histogram_quantile(0.99, sum by (node, instance, le) (rate(pinfold_isolation_gap_seconds_bucket[1h]))) > 0.25
-        for: 10m
+        expr: histogram_quantile(0.99, sum by (node, instance, le) (rate(pinfold_isolation_gap_seconds_bucket[10m]))) > 0.25
+        for: 20m
         labels: {severity: warning}
         annotations:
           summary: "exclusive CPUs of {{ or $labels.node $labels.instance }} are shared for {{ $value | humanizeDuration }} during changes"
@@ -150,7 +151,7 @@ groups:
           summary: "{{ $labels.source }} has not responded for {{ $value | humanizeDuration }} on {{ or $labels.node $labels.instance }}"
           description: "The agent still uses its last response."
       - alert: PinfoldReportsFail
-        expr: sum by (node, instance) (increase(pinfold_report_failures_total[15m])) > 0
+        expr: sum by (node, instance) (increase(pinfold_report_failures_total[15m])) > 0 unless on (node, instance) pinfold_problems{kind="reports"} == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -204,7 +205,7 @@ groups:
           description: "Their last reports still count. `pinfold queues status` names the nodes; check their agents."
       - alert: PinfoldResizeReviewsFail
         expr: sum by (job, reason) (increase(pinfold_queue_resize_reviews_total{reason=~"UNREADY|STANDBY|LEDGER_WRITE|UNREADABLE"}[10m])) > 0
-        for: 15m
+        for: 20m
         labels: {severity: warning}
         annotations:
           summary: "the queue accountant cannot check resizes: {{ $labels.reason }}"

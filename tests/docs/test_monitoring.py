@@ -179,6 +179,10 @@ def promtool(*arguments: str | Path, text: str = "") -> subprocess.CompletedProc
     return subprocess.run(["promtool", *arguments], input=text, capture_output=True, text=True, timeout=60, check=False)
 
 
+def format_series(name: str, labels: dict[str, str]) -> str:
+    return name + "{" + ",".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
+
+
 def assert_accepted(*arguments: str | Path) -> None:
     done = promtool(*arguments)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -217,6 +221,13 @@ UNNAMED = {"job": "pinfold", "instance": "127.0.0.1:9557"}
 OWNER = {**AGENT, "cpus": "2-3", "level": "container"}
 TAINT = {"job": "kube-state-metrics", "node": "n1", "key": STARTUP_TAINT, "effect": "NoSchedule"}
 ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
+ENDED = "0x13 1+1x8 9x20"  # a counter that rose from minute 14 to minute 22
+
+
+def gap_buckets(slow_updates: str) -> list[tuple[str, dict[str, str], str]]:
+    """Return a histogram whose 99th percentile is 1 s."""
+    counts = {"0.25": ZERO, "1": ZERO, "+Inf": slow_updates}
+    return [("pinfold_isolation_gap_seconds_bucket", AGENT | {"le": le}, each) for le, each in counts.items()]
 
 
 @pytest.mark.real
@@ -295,6 +306,18 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
             [("pinfold_queue_resize_reviews_total", {**FIRST, "reason": "LEDGER_WRITE"}, RISING)],
             {**QUEUES, "reason": "LEDGER_WRITE"},
         ),
+        (
+            "PinfoldResizeReviewsFail",
+            [("pinfold_queue_resize_reviews_total", {**FIRST, "reason": "UNREADY"}, ENDED)],
+            None,
+        ),
+        ("PinfoldIsolationGapLong", gap_buckets(ENDED), None),
+        ("PinfoldIsolationGapLong", gap_buckets(RISING), {"instance": AGENT["instance"], "node": "n1"}),
+        (
+            "PinfoldReportsFail",
+            [("pinfold_report_failures_total", AGENT, RISING), ("pinfold_problems", AGENT | {"kind": "reports"}, ONE)],
+            {"instance": AGENT["instance"], "node": "n1"},
+        ),
     ],
 )
 def test_alert_fires_with_expected_labels(
@@ -304,21 +327,29 @@ def test_alert_fires_with_expected_labels(
     expected = []
     if firing is not None:
         values = {f"{{{{ $labels.{name} }}}}": value for name, value in firing.items()} | {"{{ $value }}": "1"}
+        values["{{ $value | humanizeDuration }}"] = "1s"
         values["{{ or $labels.node $labels.instance }}"] = firing.get("node") or firing.get("instance", "")
         annotations = {
             key: re.sub("{{.*?}}", lambda match: values[match[0]], text) for key, text in rule["annotations"].items()
         }
         expected = [{"exp_labels": firing | rule["labels"], "exp_annotations": annotations}]
-    given = [
-        {"series": name + "{" + ",".join(f'{key}="{value}"' for key, value in own.items()) + "}", "values": samples}
-        for name, own, samples in series
-    ]
+    given = [{"series": format_series(name, own), "values": samples} for name, own, samples in series]
     case = {"eval_time": "30m", "alertname": alert, "exp_alerts": expected}
     test = {"interval": "1m", "input_series": given, "alert_rule_test": [case]}
     (tmp_path / "test.yaml").write_text(
         yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [test]})
     )
     assert_accepted("test", "rules", tmp_path / "test.yaml")
+
+
+def test_alert_on_a_counter_waits_for_twice_its_range_unless_a_gauge_ends_it() -> None:
+    def to_minutes(text: str) -> int:
+        return int(text[:-1]) * {"m": 1, "h": 60}[text[-1]]
+
+    for rule in alerts():
+        if "for" in rule and " unless " not in rule["expr"]:
+            for span in re.findall(r"(?:increase|rate)\([^\[]*\[(\w+)\]", rule["expr"]):
+                assert to_minutes(rule["for"]) >= 2 * to_minutes(span), rule["alert"]
 
 
 def test_agent_alert_summaries_include_the_node_label() -> None:

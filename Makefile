@@ -8,7 +8,7 @@ PINNED_HELM = $(addsuffix /helm,$(shell test ! -x $(BIN)/python || $(BIN)/python
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs iproute2 iptables lintian \
 	mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
 # Tests marked `real` that can run beside a cluster.
-TOOLS := tests/chart tests/docs/test_monitoring.py tests/extender tests/kubectl tests/release tests/serve/test_page_real.py tests/systemd
+TOOLS := tests/chart tests/docs/test_alerts.py tests/docs/test_monitoring.py tests/extender tests/kubectl tests/release tests/serve/test_page_real.py tests/systemd
 
 .PHONY: help venv lint test test-long packages test-root test-tools test-e2e test-smoke test-vm ci lock generate
 

@@ -12,6 +12,7 @@ import pickle
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.harness.machine import ROOT
@@ -22,7 +23,7 @@ from benchmarks.large_node.options import Options, Variant
 from benchmarks.large_node.replay import Step, replay
 from benchmarks.large_node.scenario import run_scenario
 
-_LOG = "agent.log"
+LOG = "agent.log"
 _HIDDEN = ("/run", "/var/lib", CGROUPS)
 _UNSHARE = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 
@@ -32,16 +33,7 @@ def measure(options: Options, directory: Path) -> list[Step]:
 
     Raises CannotRunError or WrongResultError.
     """
-    _check_prerequisites(ROOT, Path(sys.prefix), options.source, directory)
-    compileall.compile_dir(options.source / "agent", quiet=2)  # as installed: a late import must not compile
-    (directory / _LOG).write_text("")
-    command = [*_UNSHARE, sys.executable, "-m", __name__]
-    child = subprocess.run(
-        command, input=pickle.dumps((options, directory)), cwd=ROOT, capture_output=True, check=False
-    )
-    if child.returncode:
-        log = (directory / _LOG).read_text(errors="replace")
-        raise WrongResultError(f"{child.stderr.decode()[-2000:]}\nThe agent's log ends with:\n{log[-2000:]}")
+    run_in_namespaces(run_scenario, options, directory)
     entries = parse_journal((directory / JOURNAL.name).read_text())
     expected = {Kind.UNIT_SCAN, Kind.SYSTEMD_CALL}
     if options.variant is Variant.HOST_ISOLATION:
@@ -49,6 +41,20 @@ def measure(options: Options, directory: Path) -> list[Step]:
     if unseen := expected - {entry.kind for entry in entries}:
         raise WrongResultError(f"even the agent's start recorded no {min(unseen)}, so that count would be meaningless")
     return replay(entries)
+
+
+def run_in_namespaces(scenario: Callable[[Options, Path], None], options: Options, directory: Path) -> None:
+    """Call a module's function with the options and the path for the agent's log. Raises the same errors as `measure`."""
+    _check_prerequisites(ROOT, Path(sys.prefix), options.source, directory)
+    compileall.compile_dir(options.source / "agent", quiet=2)  # as installed: a late import must not compile
+    (directory / LOG).write_text("")
+    command = [*_UNSHARE, sys.executable, "-m", __name__]
+    child = subprocess.run(
+        command, input=pickle.dumps((scenario, options, directory)), cwd=ROOT, capture_output=True, check=False
+    )
+    if child.returncode:
+        log = (directory / LOG).read_text(errors="replace")
+        raise WrongResultError(f"{child.stderr.decode()[-2000:]}\nThe agent's log ends with:\n{log[-2000:]}")
 
 
 def _check_prerequisites(*needed_paths: Path) -> None:
@@ -65,7 +71,7 @@ def _check_prerequisites(*needed_paths: Path) -> None:
 def _run_inside() -> None:
     if os.getpid() != 1:
         sys.exit("this module runs only in its own namespaces; use `python -m benchmarks.large_node`")
-    options, directory = pickle.load(sys.stdin.buffer)
+    scenario, options, directory = pickle.load(sys.stdin.buffer)
     for path in _HIDDEN:
         subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "none", path], check=True)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
@@ -73,7 +79,7 @@ def _run_inside() -> None:
     gc.disable()
     sys.setswitchinterval(0.0005)
     try:
-        run_scenario(options, directory / _LOG)
+        scenario(options, directory / LOG)
     finally:
         shutil.copy(JOURNAL, directory)
 

@@ -37,7 +37,7 @@ from tests.support.waiting import wait_until
 
 _SERVICE_ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
 _POD_RESOURCES = Path("/var/lib/kubelet/pod-resources/kubelet.sock")
-_CONFIG, _PACKAGES = Path("/run/config.yaml"), Path("/run/packages")
+CONFIG, _PACKAGES = Path("/run/config.yaml"), Path("/run/packages")
 _NRI_REQUEST_SECONDS = 2.0  # containerd's default; the agent waits for at most half of it
 # The agent checks its writes a second later, so it is idle only after a longer time with little work.
 _SAMPLE_SECONDS, _IDLE_SAMPLES, _IDLE_CPU_MS = 0.1, 13, 60.0
@@ -68,6 +68,13 @@ class Node:
 @contextmanager
 def running_node(options: Options, pods: Iterable[Pod], log: Path) -> Iterator[Node]:
     """Create a node on which these pods are running, and start its agent."""
+    with running_kubelet(options, pods) as (kubelet, url), running_agent(options, kubelet, url, log) as agent:
+        yield Node(kubelet, agent)
+
+
+@contextmanager
+def running_kubelet(options: Options, pods: Iterable[Pod]) -> Iterator[tuple[Kubelet, str]]:
+    """Create a node without an agent, and write the agent's configuration. Also yield the URL of the API server."""
     size = options.size
     write_host(size)
     runtime, api = Runtime(TIMEOUT_SECONDS), PodAPI()
@@ -77,19 +84,29 @@ def running_node(options: Options, pods: Iterable[Pod], log: Path) -> Iterator[N
     tls = certificate(Path("/run"))
     write_files(_SERVICE_ACCOUNT, {"token": "token", "namespace": "kube-system", "ca.crt": tls[0].read_text()})
     _POD_RESOURCES.parent.mkdir(parents=True)
+    _PACKAGES.mkdir()
+    (_PACKAGES / "agent").symlink_to(options.source / "agent")  # the source's own `benchmarks` must stay hidden
     with ExitStack() as stack:
         stack.enter_context(Systemd(list_services(size), size.systemd_call_seconds).listening())
         stack.enter_context(runtime.serving())
         stack.enter_context(serving(kubelet.pod_resources, _POD_RESOURCES))
         server = stack.enter_context(served(api.answer, tls, keep_alive=True))
-        agent = stack.enter_context(_start_agent(options, server.url, log))
+        CONFIG.write_text(json.dumps(_build_config(options, server.url)))
+        yield kubelet, server.url
+
+
+@contextmanager
+def running_agent(options: Options, kubelet: Kubelet, url: str, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Start an agent, and connect it to NRI. Raises WrongResultError if it exits."""
+    with ExitStack() as stack:
+        agent = stack.enter_context(_start_agent(options, url, log))
         stack.callback(agent.terminate)
         wait_until(
             lambda: CONTROL_SOCKET.exists() or agent.poll() is not None, "the agent's start", timeout=TIMEOUT_SECONDS
         )
         _check_running(agent)
-        runtime.accept_plugin(2 * options.wait_seconds if options.wait_seconds else _NRI_REQUEST_SECONDS)
-        yield Node(kubelet, agent)
+        kubelet.runtime.accept_plugin(2 * options.wait_seconds if options.wait_seconds else _NRI_REQUEST_SECONDS)
+        yield agent
 
 
 def _check_running(agent: subprocess.Popen[bytes]) -> None:
@@ -98,9 +115,6 @@ def _check_running(agent: subprocess.Popen[bytes]) -> None:
 
 
 def _start_agent(options: Options, url: str, log: Path) -> subprocess.Popen[bytes]:
-    _CONFIG.write_text(json.dumps(_build_config(options, url)))
-    _PACKAGES.mkdir()
-    (_PACKAGES / "agent").symlink_to(options.source / "agent")  # the source's own `benchmarks` must stay hidden
     environment = {
         "PATH": os.environ["PATH"],
         "PYTHONPATH": f"{_PACKAGES}:{ROOT}",
@@ -111,8 +125,8 @@ def _start_agent(options: Options, url: str, log: Path) -> subprocess.Popen[byte
         "KUBERNETES_SERVICE_PORT": str(urlsplit(url).port),
         launcher.PRELOAD_VARIABLE: str(options.preload or ""),
     }
-    command = [sys.executable, "-P", "-m", launcher.__name__, "run", "--config", str(_CONFIG)]
-    with log.open("wb") as file:
+    command = [sys.executable, "-P", "-m", launcher.__name__, "run", "--config", str(CONFIG)]
+    with log.open("ab") as file:
         return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
 
 

@@ -31,6 +31,13 @@ class PodAPI:
         self._pods: dict[str, bytes] = {}
         self._events: list[bytes] = []
         self._random = random.Random(0)
+        self._is_available = True
+
+    def set_available(self, *, is_available: bool) -> None:
+        """Begin or end an outage of the API server, which ends its watches. The kubelet still responds."""
+        with self._changed:
+            self._is_available = is_available
+            self._changed.notify_all()
 
     def publish(self, pod: Pod, started: Collection[str]) -> None:
         with self._changed:
@@ -43,7 +50,9 @@ class PodAPI:
             del self._pods[pod.uid]
 
     def answer(self, asked: Asked, to: Answer) -> None:
-        if asked.method != "GET":
+        if not self._is_available and asked.path.startswith("/api"):
+            to.json({"kind": "Status", "message": "the server is shutting down"}, 503)
+        elif asked.method != "GET":
             to.json(asked.body)
         elif asked.path.endswith("/pods") and asked.watch:
             self._watch(int(asked.query["resourceVersion"]), float(asked.query["timeoutSeconds"]), to)
@@ -79,5 +88,7 @@ class PodAPI:
 
     def _wait_for_events(self, version: int, deadline: float) -> list[bytes]:
         with self._changed:
-            self._changed.wait_for(lambda: len(self._events) > version, deadline - time.monotonic())
-            return self._events[version:]
+            self._changed.wait_for(
+                lambda: len(self._events) > version or not self._is_available, deadline - time.monotonic()
+            )
+            return self._events[version:] if self._is_available else []

@@ -12,7 +12,7 @@ from typing import Any, Self
 from benchmarks.large_node.kernel import slice_path
 
 NODE, NAMESPACE = "node-a", "shop"
-PAUSE, INIT, APP = "pause", "init", "app"
+PAUSE, INIT, SIDECAR, APP = "pause", "init", "sidecar", "app"
 PINNED_CPUS = 4
 
 _ENVIRONMENT = [{"name": f"SHOP_SETTING_{number}", "value": f"service-{number}.shop.svc:8080"} for number in range(20)]
@@ -30,6 +30,9 @@ class Pod:
     name: str
     is_guaranteed: bool
     cpu_millis: Mapping[str, int]
+    memory_mib: int = 256  # the request of each container
+    pod_level_cpus: int = 0  # the request and limit in `spec.resources`, if any
+    restarts: int = 0  # of the main container
 
     @cached_property
     def uid(self) -> str:
@@ -45,7 +48,8 @@ class Pod:
         return {f"example.com/label-{number}": self.name for number in range(10)}
 
     def container_id(self, container: str) -> str:
-        return hashlib.sha256(f"{self.name}/{container}".encode()).hexdigest()
+        attempt = self.restarts if container == APP else 0
+        return hashlib.sha256(f"{self.name}/{container}/{attempt}".encode()).hexdigest()
 
     def cgroup(self, container: str) -> str:
         return f"{slice_path(self.slice)}/cri-containerd-{self.container_id(container)}.scope"
@@ -80,8 +84,11 @@ def encode_pod(pod: Pod, started: Collection[str], version: int) -> dict[str, An
         "phase": "Running" if APP in started else "Pending",
         "qosClass": "Guaranteed" if pod.is_guaranteed else "Burstable",
     }
+    if pod.pod_level_cpus:
+        amounts = {"cpu": str(pod.pod_level_cpus), "memory": "4Gi"}
+        spec["resources"] = {"requests": amounts, "limits": amounts}
     for name in pod.cpu_millis:
-        prefix = "initContainer" if name == INIT else "container"
+        prefix = "initContainer" if name in (INIT, SIDECAR) else "container"
         spec.setdefault(f"{prefix}s", []).append(_encode_container(pod, name))
         status.setdefault(f"{prefix}Statuses", []).append(_encode_status(pod, name, has_started=name in started))
     metadata = {
@@ -96,7 +103,7 @@ def encode_pod(pod: Pod, started: Collection[str], version: int) -> dict[str, An
 
 
 def _encode_resources(pod: Pod, name: str) -> dict[str, Any]:
-    requests = {"cpu": f"{pod.cpu_millis[name]}m", "memory": "256Mi"}
+    requests = {"cpu": f"{pod.cpu_millis[name]}m", "memory": f"{pod.memory_mib}Mi"}
     return {"requests": requests, "limits": requests if pod.is_guaranteed else {"memory": "1Gi"}}
 
 
@@ -110,6 +117,7 @@ def _encode_container(pod: Pod, name: str) -> dict[str, Any]:
         "resources": resources,
         "volumeMounts": _MOUNTS,
         **probes,
+        **({"restartPolicy": "Always"} if name == SIDECAR else {}),
     }
 
 

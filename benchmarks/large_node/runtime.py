@@ -107,7 +107,7 @@ class Runtime:
         self._notify(Event.POST_START_CONTAINER, pod, container)
         return waited
 
-    def update_container(self, pod: Pod, name: str) -> None:
+    def update_container(self, pod: Pod, name: str, after_write: Callable[[], None] = lambda: None) -> None:
         """Apply the container's new request. As in containerd, that repeats a cpuset that is in its spec."""
         container, resources = self._containers[pod.container_id(name)], _requested_resources(pod, name)
         request = nri.UpdateContainerRequest(
@@ -118,6 +118,7 @@ class Runtime:
             resources.MergeFrom(update.linux.resources)
         container.linux.resources.MergeFrom(resources)
         _apply_spec(pod.cgroup(name), container.linux.resources.cpu)
+        after_write()
         self._notify(Event.POST_UPDATE_CONTAINER, pod, container)
 
     def stop_container(self, pod: Pod, name: str) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,12 +23,12 @@ from agent.serve.series import Counters
 from release.reference.metrics import Family, parse
 from tests.accountant.clusters import Clock, report, service
 from tests.daemon.metered_node import metered
+from tests.docs.alert_rules import AGENT, MONITORING, alerts, assert_accepted, format_series, promtool
 from tests.docs.pages import PAGES, ROOT, fenced
 from tests.docs.pages import name as page_name
 from tests.support.agents import PATIENCE_SECONDS, pod_text, running
 from tests.support.ports import reserve_port
 
-MONITORING = ROOT / "docs/monitoring"
 _SERIES = re.compile(r"\b((?:pinfold|kubelet|resource_manager|process)_\w+)(?:\{([^}]*)\})?")
 _LABEL = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")
 _GROUPED = re.compile(r"\bby \(([^)]*)\)")
@@ -91,11 +89,6 @@ def families(served: str, accountant: str, measured: str) -> dict[str, Family]:
     extender = ExtenderMetrics(LiveCluster(ConnectionSettings("http://127.0.0.1"))).serve(Request("/metrics")).body
     scraped = parse(served + accountant + measured + extender.decode())
     return {each.name: each for each in sorted(scraped, key=lambda each: len(each.labels))}
-
-
-def alerts() -> list[dict[str, Any]]:
-    groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
-    return [rule for group in groups for rule in group["rules"]]
 
 
 def panels() -> list[dict[str, Any]]:
@@ -173,21 +166,6 @@ def test_agent_panels_filter_by_node_instead_of_instance() -> None:
             assert "pinfold_queue_" in target["expr"] or 'node=~"$node"' in target["expr"], panel["title"]
 
 
-def promtool(*arguments: str | Path, text: str = "") -> subprocess.CompletedProcess[str]:
-    if shutil.which("promtool") is None:
-        pytest.skip("promtool is not installed (Debian package prometheus)")
-    return subprocess.run(["promtool", *arguments], input=text, capture_output=True, text=True, timeout=60, check=False)
-
-
-def format_series(name: str, labels: dict[str, str]) -> str:
-    return name + "{" + ",".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
-
-
-def assert_accepted(*arguments: str | Path) -> None:
-    done = promtool(*arguments)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 @pytest.mark.real
 def test_promtool_accepts_rules_and_metric_names(served: str, measured: str) -> None:
     assert_accepted("check", "rules", MONITORING / "alerts.yaml")
@@ -213,7 +191,6 @@ def test_promtool_accepts_the_dashboard_queries_and_the_scrape_example(tmp_path:
 
 
 POOL = {"numa_node": "0", "type": "memory"}
-AGENT = {"job": "kube-system/pinfold", "instance": "10.0.0.1:9560", "node": "n1"}
 QUEUES = {"job": "pinfold-queues"}
 FIRST, SECOND = ({**QUEUES, "instance": f"10.0.1.{number}:9558", "node": f"n{number}"} for number in (1, 2))
 OVER = {"queue": "team", "resource": "cpu", "bound": "limit"}

@@ -14,7 +14,7 @@ from agent.display.explanation import explain_each
 from agent.model.accelerators import is_accelerator
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NodeDevices, PodDevices
-from agent.model.resource_claims import PodClaims
+from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.model.state import PodProblem, State, nodes_of
 from agent.policy.allocation import device_causes
 from agent.policy.allocation.scopes import admit
@@ -170,6 +170,25 @@ def test_memory_follows_the_cpus_to_a_numa_node_without_gpus(sizes, others):
     for cpus in sizes:
         assert set(server.put("a", cpus, [0], others=others)) == server.memory_nodes("a")
     assert server.mark("a") == ""
+
+
+@pytest.mark.parametrize("driver", ["dra.net", "gpu.nvidia.com"])
+@pytest.mark.parametrize("sizes", [[20, 40, 20], [40, 20], [20, 40, "500m"]])
+def test_memory_that_stays_on_a_numa_node_after_a_decrease_causes_no_mark(driver, sizes):
+    server = Server(EIGHT_NODES, claims=True, memory_policy="Static")
+    server.devices.claims["a"] = PodClaims((ClaimedDevice(driver, "0", 3, ("app",)),))
+    for cpus in sizes:
+        server.put("a", cpus)
+        assert server.mark("a") == ""
+    assert server.memory_nodes("a") > {3}
+
+
+def test_resized_pod_stays_marked_if_its_memory_lacks_the_numa_node_of_its_claim():
+    server = Server(EIGHT_NODES, claims=True, memory_policy="Static")
+    server.put("a", "500m")
+    server.devices.claims["a"] = PodClaims((ClaimedDevice("dra.net", "0", 3, ("app",)),))
+    server.put("a", "600m")
+    assert "is allocated memory on NUMA node 7" in server.mark("a")
 
 
 def test_the_repair_of_a_packed_pod_adds_cpus_and_memory_beside_its_other_gpus():

@@ -260,7 +260,9 @@ class Daemon:
         manager = self._state_manager
         key = request.container
         try:
-            if request.decide and not is_placed(manager.state, key.pod):
+            # Before a creation, an unplaced pod gets another chance.
+            is_final = has_allocation_decision if request.check_cgroups else is_placed
+            if request.decide and not is_final(manager.state, key.pod):
                 self._run_iteration()
             is_undecided = request.decide and not has_allocation_decision(manager.state, key.pod)
             if is_undecided:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from agent.daemon.decide.state import Snapshot
-from agent.daemon.enforce.progress import Progress
+from agent.daemon.enforce.progress import Applied, Progress
 from agent.daemon.enforce.runtime_containers import to_container_cgroup
 from agent.daemon.enforce.start_writer import StartWriter
 from agent.daemon.enforce.starts import (
@@ -109,9 +109,9 @@ class StartWaits:
         self._loop = loop
         self._counters = counters
         self._calls = BoundedCalls()
+        # These two keep a stuck loop from delaying every container of the node.
         self._oldest: tuple[StartRequest, float] | None = None  # the first unhandled request, and its deadline
-
-    # --- the creation ---
+        self._overdue: Applied | None = None  # the last pass, if a container has waited in vain for the next
 
     def wait_for_resize(self, container: NRIContainer, due: float) -> None:
         """Poll the pod sources until the container's new size is saved, or until `due`."""
@@ -125,31 +125,38 @@ class StartWaits:
 
     def wait_for_allocation(self, container: NRIContainer, deadlines: Deadlines) -> None:
         """Wait until the pod's allocation is saved, or the loop has found again that the pod cannot get one."""
-        uid = container.pod_uid
         self.wait_for_resize(container, deadlines.resize)
-        self._wait_for_decision(container, deadlines, lambda: is_placed(self._loop.get_snapshot().state, uid))
+        request = self._build_request(container, check_cgroups=False)
+
+        def is_done() -> bool:
+            snapshot = self._loop.get_snapshot()
+            is_final = request.handled.done() and _is_decided(snapshot, container)
+            return is_final or is_placed(snapshot.state, container.pod_uid)
+
+        self._ask_loop(request, deadlines, is_done)
 
     def wait_for_pod_cpus(self, container: NRIContainer, cpus: CPUSet, deadlines: Deadlines) -> None:
         """Wait for the loop's pass if the pod's cgroup lacks the CPUs of a new spec. cgroup v1 would reject that spec."""
         writer = self._loop.writer
         with suppress(CgroupError):
             if writer is not None and not cpus <= writer.read_pod_cpus(container.pod_uid):
-                self._wait_for_room(container, deadlines)
+                self._wait_for_neighbors(container, deadlines)
 
     def wait_for_host(self, container: NRIContainer, deadlines: Deadlines) -> None:
         """Give host isolation half of the remaining time to leave the exclusive CPUs of the container's pod."""
         cpus = self._loop.get_snapshot().state.grants.cpu.held_by(container.pod_uid)
         self._loop.wait_for_host(cpus, (deadlines.loop - time.monotonic()) / 2)
 
-    # --- the start ---
-
     def pin(self, container: NRIContainer, deadlines: Deadlines, added: AddedCPUs, spec: Settings | None) -> Start:
         """Wait for the loop, and then write the cgroup of a container whose program is about to begin.
 
         spec: the settings that a sandboxed container got in its spec; None for other containers.
         """
-        self.wait_for_resize(container, deadlines.resize)
-        self._wait_for_room(container, deadlines)
+        if _is_decided(self._loop.get_snapshot(), container):
+            self.wait_for_resize(container, deadlines.resize)
+        else:
+            self.wait_for_allocation(container, deadlines)
+        self._wait_for_neighbors(container, deadlines)
         write = partial(self._write_cgroup, container, deadlines, added, spec)
         # Most pods are ready now. Otherwise the loop gets the rest of the wait, because only it may save or call systemd.
         is_ready = spec is None and not self._must_be_counted(container)
@@ -229,8 +236,6 @@ class StartWaits:
             return replace(start, why_unpinned=f"{start.why_unpinned}; {failure.why_unpinned}")
         return failure
 
-    # --- the loop ---
-
     def _must_be_counted(self, container: NRIContainer) -> bool:
         """Return whether the loop has yet to save this start, and to widen the pods whose memory the container could take."""
         snapshot = self._loop.get_snapshot()
@@ -238,33 +243,23 @@ class StartWaits:
         return needs_decision(snapshot, container) and target.counts_once_started(container.pod_uid, container.name)
 
     def _has_room(self, container: NRIContainer) -> bool:
-        """Return whether the decision on the pod is saved, and its neighbors have moved."""
         snapshot = self._loop.get_snapshot()
         if not needs_decision(snapshot, container):
             return True
-        applied = self._loop.progress.applied
-        has_made_room = applied.has_made_room(snapshot.enforcement_target, container.pod_uid, container.name)
-        return has_made_room and _is_decided(snapshot, container)
+        return self._loop.progress.applied.has_made_room(snapshot.enforcement_target, container.pod_uid, container.name)
 
-    def _wait_for_room(self, container: NRIContainer, deadlines: Deadlines) -> None:
-        if not self._has_room(container):
-            self._wait_for_decision(container, deadlines, partial(self._has_room, container))
-
-    def _wait_for_decision(self, container: NRIContainer, deadlines: Deadlines, is_ready: Callable[[], bool]) -> None:
-        """Wait until `is_ready`, or until the loop has decided on the pod and done what it can."""
-        request = self._build_request(container, check_cgroups=False)
-
-        def is_done() -> bool:
-            return is_ready() or (request.handled.done() and _is_decided(self._loop.get_snapshot(), container))
-
-        self._ask_loop(request, deadlines, is_done)
+    def _wait_for_neighbors(self, container: NRIContainer, deadlines: Deadlines) -> None:
+        progress = self._loop.progress
+        applied = progress.applied
+        if applied is not self._overdue and not progress.wait_for(partial(self._has_room, container), deadlines.loop):
+            self._overdue = applied
 
     def _build_request(self, container: NRIContainer, *, check_cgroups: bool) -> StartRequest:
         decide = needs_decision(self._loop.get_snapshot(), container)
         return StartRequest(to_container_cgroup(container), decide=decide, check_cgroups=check_cgroups)
 
     def _ask_loop(self, request: StartRequest, deadlines: Deadlines, is_done: Callable[[], bool]) -> None:
-        """Submit a request, and wait until `is_done` or the deadline. A stuck loop must not delay every container."""
+        """Submit a request, and wait until `is_done` or the deadline."""
         if self._oldest is None or self._oldest[0].handled.done():
             self._oldest = request, deadlines.loop
         elif deadlines.began - self._oldest[1] > deadlines.loop - deadlines.began:  # overdue by another full wait

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.enforce.reader import Located
-from agent.daemon.enforce.scope import find_changed_pods, replace_pods, select_pods_in_qos_cgroups
+from agent.daemon.enforce.scope import find_pods_with_new_intents, replace_pods, select_pods_in_qos_cgroups
 from agent.node.cgroups.enforcer import CgroupSnapshot
 from agent.node.cgroups.kubepods import Instances
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, QOSCgroup
@@ -63,7 +63,7 @@ class LastPass:
         before = self.target
         if before is None or not replace(target, state=before.state, stopped=before.stopped).is_same_as(before):
             return None
-        uids = find_changed_pods(before.state, target.state)
+        uids = find_pods_with_new_intents(before.state, target.state)
         if uids is None or any(isinstance(key, QOSCgroup) for key in self.failed):
             return None
         for container_id in containers.keys() ^ self.containers.keys():

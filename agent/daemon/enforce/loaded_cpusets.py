@@ -20,7 +20,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 CALLS_PER_PASS = 3  # the next start may have to wait for them
 
 
-def find_changed_pods(before: State, after: State) -> tuple[set[str], set[str]]:
+def find_resized_and_arrived_pods(before: State, after: State) -> tuple[set[str], set[str]]:
     """Return the UIDs of the pods whose size or exclusive CPUs have changed, and of those that are new or newly placed."""
     reallocated = set(find_changed_keys(before.grants.cpu.entries, after.grants.cpu.entries))
     reallocated.update(find_changed_keys(before.grants.cpu.pod_entries, after.grants.cpu.pod_entries))
@@ -48,7 +48,7 @@ class LoadedCpusets:
     def follow(self, state: State) -> None:
         """Note the pods whose slices the kubelet is about to update, or has just updated."""
         if self._state is not None and state is not self._state:
-            resized, arrived = find_changed_pods(self._state, state)
+            resized, arrived = find_resized_and_arrived_pods(self._state, state)
             self._resized |= resized
             self._urgent |= resized | arrived
             self._urgent.intersection_update(state.pods)

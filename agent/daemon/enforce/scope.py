@@ -21,7 +21,7 @@ _K = TypeVar("_K", bound=CgroupKey)
 _V = TypeVar("_V")
 
 
-def find_changed_pods(before: State, after: State) -> set[str] | None:
+def find_pods_with_new_intents(before: State, after: State) -> set[str] | None:
     """Return the UIDs of the pods whose record or allocation differs; None if the change can affect any setting of the others.
 
     If the shared pool has changed, the others still need their new CPUs: see `find_pods_to_read`.

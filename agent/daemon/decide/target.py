@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property
+from operator import attrgetter
 
 from agent.model.machine import Machine
 from agent.model.pod import Pod
@@ -97,16 +98,9 @@ class EnforcementTarget:
 
     def is_same_as(self, other: EnforcementTarget | None) -> bool:
         """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
-        return (
-            other is not None
-            and self.state is other.state
-            and self.machine is other.machine
-            and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
-            and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
-            and self.allocatable_cpu_millis == other.allocatable_cpu_millis
-            and (self.tolerance_bytes, self.stopped) == (other.tolerance_bytes, other.stopped)
-            and self.overrides == other.overrides
-        )
+        if other is None or self.state is not other.state or self.machine is not other.machine:
+            return False
+        return bool(_get_small_fields(self) == _get_small_fields(other))
 
     def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:
         """Return the node-level options for computing the desired cgroup settings.
@@ -125,6 +119,11 @@ class EnforcementTarget:
             topology=self.machine.topology,
             overflows=self.overflows,
         )
+
+
+_get_small_fields = attrgetter(
+    *(each.name for each in fields(EnforcementTarget) if each.name not in ("state", "machine"))
+)
 
 
 def compute_cgroup_intents(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import TypeAlias
 
@@ -45,6 +45,8 @@ class Drift:
     found: str
     # the probable writer, inferred from the kind of change; the kernel does not record the writer
     writer: str = "unknown"
+    # `written` and `found` as sets, if the setting is `cpus` and the cgroup had a cpuset of its own both times
+    cpusets: tuple[CPUSet, CPUSet] | None = field(default=None, compare=False)
 
 
 def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Observed]) -> tuple[Drift, ...]:
@@ -62,7 +64,9 @@ def _detect_cgroup_drift(key: CgroupKey, written: Settings, observed: Observed) 
         found.append(Drift(key, "cpus", "inherited", str(observed.cpus)))
     elif written.cpus is not None and not observed.has_cpus_of(written):
         shown = str(observed.effective) if observed.cpus else f"{observed.effective} (inherited)"
-        found.append(Drift(key, "cpus", str(written.cpus), shown, _guess_who_changed_cpuset(written.cpus, observed)))
+        cpusets = (written.cpus, observed.effective) if observed.cpus else None
+        writer = _guess_who_changed_cpuset(written.cpus, observed)
+        found.append(Drift(key, "cpus", str(written.cpus), shown, writer, cpusets))
     if written.mems is not None and observed.mems != written.mems:
         writer = "systemd" if not observed.mems else "unknown"
         found.append(Drift(key, "mems", _format_numa_nodes(written.mems), _format_numa_nodes(observed.mems), writer))

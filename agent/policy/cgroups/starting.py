@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.model.cpuset import CPUSet
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import PodCgroup
@@ -28,7 +27,7 @@ def keep_own_cpus_of_pods(plan: PinPlan) -> PinPlan:
 
 def is_extension_for_start(drift: Drift, intents: Intents) -> bool:
     """Return whether a pod's cpuset has only gained its exclusive CPUs, so that no other program needs to be suspected."""
-    if not isinstance(drift.key, PodCgroup) or drift.setting != "cpus" or drift.written == "inherited":
+    if not isinstance(drift.key, PodCgroup) or drift.cpusets is None:
         return False
-    extended = str(CPUSet.parse(drift.written) | intents.of(drift.key).own)
-    return drift.found == extended != drift.written
+    written, found = drift.cpusets
+    return found != written and found == written | intents.of(drift.key).own

@@ -127,7 +127,10 @@ def _drop_offline_cpus_and_nodes(desired: Intent, shared_pool: CPUSet, options: 
     """Remove offline CPUs and NUMA nodes from the desired settings. If no CPU remains, use the shared pool."""
     cpus, mems, own = desired.settings.cpus, desired.settings.mems, desired.own
     if options.online is not None and cpus is not None:
-        cpus, own = cpus & options.online or shared_pool & options.online or None, own & options.online
+        own &= options.online
+        cpus &= options.online
+        if not cpus:
+            cpus = (shared_pool & options.online) or None
     if options.nodes is not None and mems is not None:
         mems = (mems & options.nodes) or options.nodes or None
     if (cpus, mems, own) == (desired.settings.cpus, desired.settings.mems, desired.own):

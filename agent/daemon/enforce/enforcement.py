@@ -78,7 +78,7 @@ class _PassInput:
 
 @dataclass(slots=True, kw_only=True)
 class Enforcement:
-    """Reads and writes cgroups through one backend. Used only by the reconcile loop."""
+    """Reads and writes cgroups through one backend, for the loop. The gate uses only `progress` and `build_start_writer`."""
 
     enforcer: Enforcer
     exec_cgroups: ExecCgroups | None = None  # only with backend `cgroup`

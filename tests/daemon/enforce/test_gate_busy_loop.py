@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
-import shutil
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from agent.daemon.enforce import nri_connection
-from agent.daemon.enforce.inheritance import Inheritance
 from agent.daemon.enforce.progress import Applied
 from agent.daemon.enforce.start_writer import StartWriter
 from agent.model.cpuset import CPUSet
@@ -277,72 +274,3 @@ def test_runtime_is_asked_only_about_containers_that_nri_has_not_reported(tmp_pa
         assert count_listings() == 0
         node.create_cgroup("small", instance="e" * 64)
         assert count_listings() > 0
-
-
-class Churn:
-    """Pods come and go, and their containers start or restart at a random point of the loop's pass."""
-
-    def __init__(self, node, seed):
-        self.node = node
-        self.random = random.Random(seed)
-        self.pinned = {}  # the CPUs of each running exclusive container, by its cgroup
-        self.shared = {}  # the pod of each other container
-        self.moved = []
-
-    def check_pinned(self):
-        self.moved += [group for group, cpus in self.pinned.items() if cpus_of(self.node, group) != cpus]
-
-    def step(self, number):
-        node = self.node
-        pods = [listed for listed in node.kubelet.pods if self.random.random() < 0.6]
-        uids = {listed.uid for listed in pods}
-        for ended in node.state_manager.state.pods.keys() - uids:
-            group = node.kernel.root / pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, ended)
-            self.pinned = {path: cpus for path, cpus in self.pinned.items() if path.parent != group}
-            shutil.rmtree(group, ignore_errors=True)
-        for uid in (f"a{number}", f"b{number}"):
-            pod_level = self.random.choice([None, {"cpu": "3", "memory": "2Gi"}])
-            cpu = self.random.choice(["1", "2", "500m"] if pod_level else ["1", "2", "3", "500m"])
-            pods.append(pod(uid, cpu=cpu, proxy="100m", pod_level=pod_level))
-            group = node.create_cgroup(uid, instance="f" * 64).parent
-            if self.random.random() < 0.7:  # a pass has seen the pod's cgroup before its allocation
-                node.kernel.write(group / "cpuset.cpus", str(node.state_manager.state.grants.cpu.default))
-        with stalled_pass(node, pods, self.random.randrange(4), self.check_pinned):
-            for listed in self.random.sample(pods, 2):
-                for container in listed.containers:
-                    self.start(listed.uid, container.name)
-        assert self.moved == []
-        pool = str(node.state_manager.state.grants.cpu.default)
-        for group, uid in self.shared.items():
-            if group.exists() and not node.state_manager.state.grants.cpu.held_by(uid):
-                assert cpus_of(node, group) == pool
-
-    def start(self, uid, name):
-        node = self.node
-        instance = self.random.randbytes(32).hex()
-        group = node.create_cgroup(uid, instance=instance)
-        node.runtime.call("StartContainer", request(uid, 0, name=name, instance=instance))
-        saved = node.state_manager.state.grants.cpu
-        if own := saved.entries.get(uid, {}).get(name):
-            assert cpus_of(node, group) == str(own)
-            self.pinned = {**self.pinned, group: str(own)}
-        else:
-            assert CPUSet.parse(cpus_of(node, group)) <= saved.default
-            self.shared[group] = uid
-
-
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
-@pytest.mark.parametrize("linux", [pytest.param((5, 10), marks=pytest.mark.long), (6, 1)], ids=str)
-@pytest.mark.parametrize("scope", ["container", "pod"])
-def test_no_container_starts_on_wrong_cpus_or_leaves_its_own(tmp_path, scope, linux, seed):
-    def prepare(node):
-        node.kernel.linux = linux
-        node.cgroups.inheritance = Inheritance(node.cgroups.hierarchy, node.cgroups.kubelet, None)
-
-    under = rules(managers(T8, scope=scope, topology_policy="best-effort"))
-    with gated(tmp_path, under, wait=0.01, prepare=prepare) as node:
-        churn = Churn(node, f"{scope} {linux} {seed}")
-        for number in range(5):
-            churn.step(number)
-        assert node.started().keys() <= {"pinned", "shared", "unplaced"}

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import random
 
 import pytest
 
 from agent.daemon.enforce.loaded_cpusets import CALLS_PER_PASS
 from agent.daemon.features import Feature
 from tests.daemon.scripted_node import iterate
-from tests.daemon.systemd_node import BEST_EFFORT, BURSTABLE, KERNELS, SystemdNode, pin_pod
+from tests.daemon.systemd_node import BEST_EFFORT, BURSTABLE, SystemdNode, pin_pod
 
 FRACTIONS = 8
 
@@ -192,63 +191,3 @@ def test_ended_pod_is_not_loaded_and_leaves_no_drop_in(node):
         node.look()
     assert unit not in [body[0] for _, body in node.systemd.manager.calls]
     assert not (node.systemd.transient / f"{unit}.d").exists()
-
-
-@pytest.mark.sampled(every=3, first=1)
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))])
-@pytest.mark.parametrize("linux", KERNELS, ids=str)
-def test_containers_keep_their_cpus_through_turnover_resizes_and_reloads(node, linux, seed):
-    node.kernel.linux = linux
-    draw = random.Random(seed)
-
-    def follow():
-        node.systemd.manager.calls.clear()
-        iterate(node)
-        assert len(node.systemd.asked) <= 8
-
-    with node.running():
-        for step in range(8):
-            if step % 2:
-                node.end_pod(f"pinned{step - 1}")
-            else:
-                node.start_pod(f"pinned{step}", app=draw.choice("123"), side="0.1")
-            follow()
-            event = draw.choice(("reload", "db", f"fraction{step}"))
-            if event == "reload":
-                for name in node.containers:
-                    node.systemd.reload(slice_of(node, name))
-            else:
-                sizes = {"app": draw.choice("12"), "side": f"0.2{step}"} if event == "db" else {"app": "0.2"}
-                if draw.random() < 0.5:  # the kubelet is faster than the agent
-                    update_slices(node, event)
-                node.list_pod(event, **sizes)
-                follow()
-                update_slices(node, event)
-            assert list_misplaced(node) == []
-
-
-@pytest.mark.sampled(every=3, first=2)
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
-@pytest.mark.parametrize("linux", KERNELS, ids=str)
-def test_resync_changes_no_cpus_of_pinned_pods_that_followed_the_pool_unread(node, linux, seed):
-    """The pods often take all CPUs but the reserved one. Those without a sidecar never get the rest of the pool."""
-    node.kernel.linux = linux
-    draw = random.Random(seed)
-    pinned = []
-
-    def read_slices():
-        return {name: node.effective(slice_of(node, name)) for name in node.containers}
-
-    with node.running():
-        for step in range(12):
-            if len(pinned) == 3 or (pinned and draw.random() < 0.3):
-                node.end_pod(pinned.pop(draw.randrange(len(pinned))))
-            else:
-                pinned.append(f"pinned{step}")
-                node.start_pod(pinned[-1], app="2", **draw.choice([{}, {"side": "0.1"}]))
-            iterate(node)
-            assert list_misplaced(node) == []
-            if step % 2:
-                before = read_slices()
-                node.look()
-                assert read_slices() == before

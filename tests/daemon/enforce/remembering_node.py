@@ -1,0 +1,400 @@
+"""A kubelet, a runtime and a systemd around a scripted kernel. Like the real ones, they apply stored cpusets in each update.
+
+The behavior is that of kubelet 1.34, containerd 2.1 with runc 1.4, and systemd 257. `vm:kubelet` has the real programs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from pathlib import Path, PurePosixPath
+
+from agent.daemon.enforce.gate import StartGate
+from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer
+from agent.kube.sources.listed_pods import PodCache
+from agent.model.cpuset import CPUSet
+from agent.model.pod import QOSClass
+from agent.node.cgroups.drop_ins import TRANSIENT_UNITS
+from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.systemd import NoSuchUnitError, SystemdBus
+from agent.policy.cgroups.names import Driver, KubepodsCgroup
+from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.proto import cri_runtime_v1_pb2 as cri
+from tests.kube import servers
+from tests.migration.left_node import STARTED, Containerd
+from tests.node.cgroups.sandbox_runtime import sandbox_runtime
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.node.cgroups.scripted_manager import nothing
+from tests.support.runtime_names import Runtime, container_leaf
+
+ALL_CPUS, ALL_NODES = CPUSet.parse("0-15"), CPUSet.parse("0-1")
+CPUS, MEMS, QUOTA = "AllowedCPUs", "AllowedMemoryNodes", "CPUQuota"
+Properties = Mapping[str, str]  # as in a unit file
+
+
+def _format_quota(millis: int) -> str:
+    return f"{millis // 10}%" if millis else ""
+
+
+class Cgroupfs:
+    """The cgroupfs driver, which writes only what an update names, and remembers nothing."""
+
+    def __init__(self, kernel: ScriptedV2) -> None:
+        self.kernel = kernel
+        self._hierarchy = detect_hierarchy(kernel.root, kernel)
+
+    def create(self, group: PurePosixPath, properties: Properties) -> None:
+        self._hierarchy.create(group)
+        self._write(group, properties)
+
+    def update(self, group: PurePosixPath, properties: Properties) -> None:
+        self._write(group, properties)
+
+    def remove(self, group: PurePosixPath) -> None:
+        shutil.rmtree(self.kernel.root / group)
+
+    def daemon_reload(self) -> None:
+        """No unit has these cgroups."""
+
+    def let_time_pass(self) -> None:
+        """No update has a time."""
+
+    def _write(self, group: PurePosixPath, properties: Properties) -> None:
+        for name, text in properties.items():
+            file = {CPUS: "cpuset.cpus", MEMS: "cpuset.mems", QUOTA: "cpu.max"}[name]
+            value = text if name != QUOTA else f"{int(text[:-1]) * 1000 if text else 'max'} 100000"
+            with suppress(OSError):  # systemd only logs a value that the kernel rejects
+                if self.kernel.read(self.kernel.root / group / file) != value:
+                    self.kernel.write(self.kernel.root / group / file, value)
+
+
+class Systemd(Cgroupfs):
+    """Applies all loaded properties of a unit when one is set, and loads the drop-ins in a daemon-reload."""
+
+    def __init__(self, kernel: ScriptedV2, root: Path) -> None:
+        super().__init__(kernel)
+        self._transient = root / TRANSIENT_UNITS
+        self._transient.mkdir(parents=True)
+        self._loaded: dict[PurePosixPath, dict[str, str]] = {}
+        self._recent: list[Path] = []  # the drop-ins that the kubelet or the runtime has just written
+        self._reloaded_seconds = 0
+
+    def create(self, group: PurePosixPath, properties: Properties) -> None:
+        (self._transient / group.name).touch()
+        self._loaded[group] = {CPUS: "", MEMS: "", QUOTA: "", **properties}
+        super().create(group, properties)
+
+    def update(self, group: PurePosixPath, properties: Properties) -> None:
+        self._set(group, properties)
+        weight = self._transient / f"{group.name}.d/50-CPUWeight.conf"
+        weight.touch()
+        os.utime(weight, (time.time() + 3600,) * 2)
+        self._recent.append(weight)
+
+    def remove(self, group: PurePosixPath) -> None:
+        for unit in [unit for unit in self._loaded if unit.is_relative_to(group)]:
+            (self._transient / unit.name).unlink()
+            del self._loaded[unit]
+        super().remove(group)
+
+    def daemon_reload(self) -> None:
+        self._reloaded_seconds = STARTED + 1
+        for group, loaded in self._loaded.items():
+            for path in self._transient.glob(f"{group.name}.d/*.conf"):
+                loaded.update(re.findall(r"^(\w+)=(.*)", path.read_text(), re.MULTILINE))
+            self._write(group, loaded)
+
+    def let_time_pass(self) -> None:
+        """Make the updates old. Until then, they stay recent however slow the test is."""
+        while self._recent:
+            os.utime(self._recent.pop(), (STARTED + 1,) * 2)
+
+    def answer(self, unit: str, member: str, body: tuple) -> tuple:
+        """Handle a call of pinfold."""
+        if body[1] == "UnitsLoadTimestamp":
+            return (("t", self._reloaded_seconds * 10**6),)
+        if member == "Get" and body[1] not in (CPUS, MEMS):
+            return nothing(member, body)[1]
+        group = next((group for group in self._loaded if group.name == unit), None)
+        if group is None:
+            raise NoSuchUnitError(unit, "not loaded")
+        if member == "Get":
+            return (("ay", CPUSet.parse(self._loaded[group][body[1]]).mask.to_bytes(8, "little")),)
+        properties = {}
+        for name, (_, value) in body[2]:
+            if name in (CPUS, MEMS):
+                properties[name] = str(CPUSet(int.from_bytes(value, "little")))
+            else:
+                assert name == "CPUQuotaPerSecUSec"
+                properties[QUOTA] = _format_quota(0 if value >> 63 else value // 1000)
+        self._set(group, properties)
+        return ()
+
+    def _set(self, group: PurePosixPath, properties: Properties) -> None:
+        drop_ins = self._transient / f"{group.name}.d"
+        drop_ins.mkdir(exist_ok=True)
+        for name, text in properties.items():
+            (drop_ins / f"50-{name}.conf").write_text(f"{name}={text}\n")
+        self._loaded[group].update(properties)
+        self._write(group, self._loaded[group])
+
+
+class DirectBus(SystemdBus):
+    """Calls a `Systemd` in the caller's thread. `around_change` returns the context of each call that changes a unit."""
+
+    def __init__(self, root: Path, manager: Cgroupfs, around_change: Callable) -> None:
+        super().__init__(root)
+        self._manager = manager
+        self._around_change = around_change
+
+    def is_listening(self) -> bool:
+        return isinstance(self._manager, Systemd)
+
+    def _call(self, subject, interface, member, signature, body, path=""):
+        if member == "Get":
+            return self._manager.answer(subject, member, body)
+        with self._around_change(subject):
+            return self._manager.answer(subject, member, body)
+
+
+@dataclass(frozen=True)
+class Size:
+    """A container's requests; in a Guaranteed pod also its limits. `millis` is 0 if it has only the pod's resources."""
+
+    millis: int
+    mib: int = 64
+
+
+@dataclass(eq=False)
+class KubeletPod:
+    """The containers start in the order of `allocated`. One named "init" ends before the next starts."""
+
+    uid: str
+    qos: QOSClass
+    allocated: dict[str, Size]
+    pod_millis: int = 0  # pod-level resources
+    actual: dict[str, Size] = field(init=False)  # differs from `allocated` during a resize
+    ids: dict[str, str] = field(default_factory=dict)  # of the containers that the runtime has created
+    running: set[str] = field(default_factory=set)
+    finished: dict[str, str] = field(default_factory=dict)  # the ID of the init container, once it has ended
+    has_sandbox: bool = False
+
+    def __post_init__(self) -> None:
+        self.actual = dict(self.allocated)
+
+    @property
+    def next_container(self) -> str | None:
+        return next((name for name in self.allocated if name not in self.running and name not in self.finished), None)
+
+    def limit_millis(self, name: str | None = None) -> int:
+        """Return the CPU limit that the kubelet has applied to a container or to the pod; 0 if there is none."""
+        if self.qos is not QOSClass.GUARANTEED:
+            return 0
+        millis = {each: size.millis for each, size in self.actual.items()}
+        if name is not None:
+            return millis.get(name) or self.pod_millis
+        init = millis.pop("init", 0)
+        return self.pod_millis or max(init, sum(millis.values()))
+
+    def encode(self) -> dict:
+        """Return the pod as the API server sends it."""
+
+        def encode_size(size):
+            amounts = {"cpu": f"{size.millis}m", "memory": f"{size.mib}Mi"}
+            keys = ("requests", "limits") if self.qos is QOSClass.GUARANTEED else ("requests",)
+            return dict.fromkeys(keys, amounts) if size.millis else {}
+
+        listed = servers.pod(self.uid, uid=self.uid)
+        spec = listed["spec"] = {"nodeName": "n1"}
+        status = listed["status"] = {"phase": "Running" if self.running - {"init"} else "Pending"}
+        if self.pod_millis:
+            spec["resources"] = encode_size(Size(self.pod_millis, 256))
+        for name, size in self.allocated.items():
+            key = "initContainers" if name == "init" else "containers"
+            spec.setdefault(key, []).append({"name": name, "resources": encode_size(size)})
+        for name, instance in (self.finished | {name: self.ids[name] for name in sorted(self.running)}).items():
+            state = {"terminated": {"exitCode": 0}} if name in self.finished else {"running": {}}
+            entry = {"name": name, "containerID": f"containerd://{instance}", "state": state}
+            if name in self.allocated:
+                entry["allocatedResources"] = encode_size(self.allocated[name]).get("requests", {})
+                entry["resources"] = encode_size(self.actual[name])
+            kinds = {"init": "initContainerStatuses", "debug": "ephemeralContainerStatuses"}
+            status.setdefault(kinds.get(name, "containerStatuses"), []).append(entry)
+        return listed
+
+
+class RememberingNode:
+    """The kubelet's operations, and the pod source that reports them. `gate` is the NRI plugin while it is connected."""
+
+    name = "kubelet"
+
+    def __init__(self, root: Path, driver: Driver, linux: tuple[int, int], runtime: Containerd) -> None:
+        self.kernel = ScriptedV2(root / "cgroup", online=str(ALL_CPUS), possible=str(ALL_CPUS))
+        self.kernel.linux = linux
+        self.manager = Systemd(self.kernel, root) if driver is Driver.SYSTEMD else Cgroupfs(self.kernel)
+        self.runtime = runtime
+        self.pods: dict[str, KubeletPod] = {}
+        self.gate: StartGate | None = None
+        self.on_report: Callable[[], None] = lambda: None
+        self._driver = driver
+        self._top = KubepodsCgroup.from_cgroup_root(driver)
+        self._cache = PodCache(self.name)
+        self._cache.replace([])
+        self._count = 0
+        runtime.apply = self._apply_update
+        for qos in (QOSClass.GUARANTEED, QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):
+            self.manager.create(self._top.qos_cgroup_path(qos), {})
+
+    # --- the pod source ---
+
+    def view(self):
+        return self._cache.build_source_view(time.monotonic())
+
+    def refresh(self) -> None:
+        """A watch has nothing to fetch."""
+
+    def report(self, pod: KubeletPod) -> None:
+        self._cache.put(pod.encode())
+        self.on_report()
+
+    # --- the kernel ---
+
+    def cgroup(self, pod: KubeletPod, name: str | None = None) -> PurePosixPath:
+        group = self._top.pod_cgroup_path(pod.qos, pod.uid)
+        return group if name is None else group / container_leaf(self._driver, Runtime.CONTAINERD, pod.ids[name])
+
+    def read_effective(self, pod: KubeletPod, name: str | None, kind: str = "cpus") -> CPUSet:
+        return CPUSet.parse(self.kernel.read(f"{self.kernel.root}/{self.cgroup(pod, name)}/cpuset.{kind}.effective"))
+
+    def read_quota_us(self, pod: KubeletPod, name: str | None) -> int:
+        quota = self.kernel.read(self.kernel.root / self.cgroup(pod, name) / "cpu.max").split()[0]
+        return NO_LIMIT if quota == "max" else int(quota)
+
+    def list_running(self) -> list[tuple[KubeletPod, str]]:
+        return [(pod, name) for pod in self.pods.values() for name in sorted(pod.running)]
+
+    # --- the kubelet ---
+
+    def run_sandbox(self, pod: KubeletPod) -> None:
+        self.manager.create(self.cgroup(pod), {QUOTA: _format_quota(pod.limit_millis())})
+        pause = container_leaf(self._driver, Runtime.CONTAINERD, _sandbox_id(pod))
+        self._run_process(self.cgroup(pod) / pause, {})
+        self.runtime.add(pod.uid, "")
+        pod.has_sandbox = True
+        self._send(Event.RUN_POD_SANDBOX, pod)
+
+    def create(self, pod: KubeletPod, name: str) -> None:
+        """Create a container, unless the plugin holds it."""
+        self._count += 1
+        instance = pod.ids[name] = sha256(b"%d" % self._count).hexdigest()
+        self.runtime.specs[instance] = cri.LinuxContainerResources(cpu_quota=100 * pod.limit_millis(name))
+        try:
+            self._adjust_spec(instance, self._send(Event.CREATE_CONTAINER, pod, name))
+        except CreationRejectedError:
+            del self.runtime.specs[pod.ids.pop(name)]
+
+    def start(self, pod: KubeletPod, name: str) -> None:
+        self.runtime.containers[pod.ids[name]] = pod.uid, name
+        self._run_process(self.cgroup(pod, name), self._read_spec(pod.ids[name]))
+        self._send(Event.START_CONTAINER, pod, name)
+        pod.running.add(name)
+
+    def stop(self, pod: KubeletPod, name: str) -> None:
+        if name in pod.running:
+            pod.running.remove(name)
+            self.manager.remove(self.cgroup(pod, name))
+            del self.runtime.containers[pod.ids[name]]
+            self._send(Event.STOP_CONTAINER, pod, name)
+        self._send(Event.REMOVE_CONTAINER, pod, name)
+        del self.runtime.specs[pod.ids.pop(name)]
+
+    def delete(self, pod: KubeletPod) -> None:
+        for name in list(pod.ids):
+            self.stop(pod, name)
+        if pod.has_sandbox:
+            self.manager.remove(self.cgroup(pod))
+            self._send(Event.REMOVE_POD_SANDBOX, pod)
+        del self.pods[pod.uid]
+        self._cache.mark_deleted(pod.uid)
+        self.on_report()
+
+    def actuate_resize(self, pod: KubeletPod) -> None:
+        """Apply the allocated sizes. The pod's cgroup grows before its containers, and shrinks after them."""
+        before = pod.limit_millis()
+        changed = [name for name in pod.allocated if pod.allocated[name] != pod.actual[name]]
+        pod.actual = dict(pod.allocated)
+        quota = {QUOTA: _format_quota(pod.limit_millis())}
+        if pod.limit_millis() >= before:
+            self.manager.update(self.cgroup(pod), quota)
+        for name in changed:
+            self.update(pod, name, cpu_quota=100 * pod.limit_millis(name))
+        if pod.limit_millis() < before:
+            self.manager.update(self.cgroup(pod), quota)
+
+    def update(self, pod: KubeletPod, name: str, **resources) -> None:
+        self.runtime.specs[pod.ids[name]].MergeFrom(cri.LinuxContainerResources(**resources))
+        self._apply_update(pod.ids[name])
+
+    def update_qos_cgroup(self) -> None:
+        self.manager.update(self._top.qos_cgroup_path(QOSClass.BURSTABLE), {})
+
+    # --- the runtime ---
+
+    def list_containers(self) -> list[NRIContainer]:
+        return [self._describe(pod, name) for pod in self.pods.values() for name in pod.ids]
+
+    def _apply_update(self, instance: str) -> None:
+        uid, name = self.runtime.containers[instance]
+        pod = self.pods[uid]
+        self._adjust_spec(instance, self._send(Event.UPDATE_CONTAINER, pod, name))
+        self.manager.update(self.cgroup(pod, name), self._read_spec(instance))
+        self._send(Event.POST_UPDATE_CONTAINER, pod, name)
+
+    def _adjust_spec(self, instance: str, settings: Settings | None) -> None:
+        if settings is not None:
+            sets = {"cpuset_cpus": str(settings.cpus or ""), "cpuset_mems": str(CPUSet(settings.mems or 0))}
+            self.runtime.specs[instance].MergeFrom(cri.LinuxContainerResources(**sets, cpu_quota=settings.quota_us))
+
+    def _read_spec(self, instance: str) -> Properties:
+        spec = self.runtime.specs[instance]
+        sets = {name: text for name, text in ((MEMS, spec.cpuset_mems), (CPUS, spec.cpuset_cpus)) if text}
+        return {**sets, QUOTA: _format_quota(max(spec.cpu_quota, 0) // 100)}
+
+    def _run_process(self, group: PurePosixPath, properties: Properties) -> None:
+        self.manager.create(group, properties)
+        self.kernel.run(group, 100 + len(self.kernel.alive))
+
+    def _describe(self, pod: KubeletPod, name: str) -> NRIContainer:
+        spec = self.runtime.specs[pod.ids[name]]
+        millis = pod.actual.get(name, Size(0)).millis
+        container = NRIContainer(pod.ids[name], name, pod.uid, f"default/{pod.uid}", pod.qos, millis)
+        return replace(
+            container,
+            is_created=name not in pod.running,
+            quota_us=spec.cpu_quota or NO_LIMIT,
+            cpus=CPUSet.parse(spec.cpuset_cpus),
+            mems=CPUSet.parse(spec.cpuset_mems).mask,
+            sandbox_id=_sandbox_id(pod),
+        )
+
+    def _send(self, event: Event, pod: KubeletPod, name: str | None = None) -> Settings | None:
+        if self.gate is None:
+            return None
+        container = None if name is None else self._describe(pod, name)
+        return self.gate.handle_event(ContainerEvent(event, pod.uid, pod.qos, container, sandbox_id=_sandbox_id(pod)))
+
+
+def _sandbox_id(pod: KubeletPod) -> str:
+    return sha256(pod.uid.encode()).hexdigest()
+
+
+@contextmanager
+def remembering_node(root: Path, driver: Driver, linux: tuple[int, int]) -> Iterator[RememberingNode]:
+    with sandbox_runtime(root / "cri.sock", Containerd) as runtime:
+        yield RememberingNode(root, driver, linux, runtime)

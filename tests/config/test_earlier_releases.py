@@ -57,7 +57,7 @@ def test_config_check_accepts_it(tmp_path, text):
     assert CliRunner().invoke(check, options, standalone_mode=False, catch_exceptions=False).return_value == 0
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("text", CONFIGURATIONS)
 def test_agent_pins_a_pod_and_reports_no_problem(tmp_path, text):
     values = {"reservedSystemCPUs": ""} | without_the_host(yaml.safe_load(text), tmp_path)

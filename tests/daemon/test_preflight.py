@@ -21,9 +21,10 @@ from agent.daemon.enforce.backends import build_backend
 from tests.node.cgroups.scripted_manager import ScriptedManager
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 from tests.support.cgroup_v1 import cgroup_v1
+from tests.support.forked import run_pinfold
 from tests.support.ports import reserve_port
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(light=True)
 
 GATE = "featureGates"
 ON_ANOTHER_RUN = """\
@@ -52,9 +53,11 @@ class AgentDirectory:
             "enforcement": {"backend": "none"},
         }
 
-    def call(self, *words: str, launcher: Sequence[str] = ("-m", "agent")) -> subprocess.CompletedProcess[str]:
+    def call(self, *words: str, launcher: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
         path = self.directory / "config.yaml"
         path.write_text(yaml.safe_dump(self.values))
+        if not launcher:
+            return run_pinfold(*words, "--config", path)
         command = [sys.executable, *launcher, *words, "--config", str(path)]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 

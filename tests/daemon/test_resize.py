@@ -45,7 +45,7 @@ def test_resize_of_pinned_pod_is_infeasible_until_exclusive_resize_is_enabled(tm
         assert agent.status()["pods"][0]["uid"] == uid
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 def test_originally_allocated_cpus_are_preserved_across_resizes_and_restarts(tmp_path: Path) -> None:
     with running(tmp_path, **EXCLUSIVE) as agent:
         agent.manifest("db", pod_text("db", "2"))

@@ -155,7 +155,7 @@ def test_agent_takes_over_socket_only_if_it_is_stale(tmp_path: Path) -> None:
         second.stop()
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("config", "expected"),
     [

@@ -29,7 +29,7 @@ from tests.daemon.state_files import newer_copy
 from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
 from tests.support.shared import SHARED
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(light=True)
 
 CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 

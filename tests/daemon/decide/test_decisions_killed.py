@@ -24,7 +24,7 @@ from tests.support.faults import StruckOps, fail_at, in_child, kill_at, nothing
 from tests.support.state_managers import T8, content, reconcile, rules, started, stored
 from tests.support.states import EPOCH
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(light=True)
 
 A, B, C = pod("a"), pod("b", cpu="3"), pod("c", cpu="1")
 GROWN = replace(A, containers=(replace(A.containers[0], resources=pod("a", memory="2Gi").containers[0].resources),))

@@ -49,7 +49,7 @@ def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Pa
         agent.until(lambda status: len(status["pods"]) == 1)
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("rule", "status", "said"),
     [
@@ -95,7 +95,7 @@ def test_reported_hugepage_availability_follows_kernel_free_count(tmp_path: Path
         wait_until(lambda: reported() == [8 << 20, 0], reported)
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize("rule", ["warn", "refuse"])
 def test_agent_survives_an_unreadable_count_of_free_pages(tmp_path: Path, rule: str) -> None:
     root = machine(tmp_path / "root", 64)

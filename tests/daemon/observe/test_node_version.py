@@ -96,7 +96,7 @@ def wait_until_saved(agent, version):
     wait_for_value(lambda: path.exists() and path.read_text(), f"{version}\n")
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 def test_upgrade_of_the_kubelet_changes_the_reports_and_moves_no_pod(api, tmp_path):
     config = {
         "cpuManagerPolicyOptions": {"distribute-cpus-across-cores": "true"},
@@ -136,7 +136,7 @@ def test_first_start_does_not_wait_for_an_api_server_that_hangs(api, tmp_path):
         assert agent.stop() == 0
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 def test_restarted_agent_and_the_commands_keep_the_version_while_the_api_server_hangs(api, tmp_path):
     api.version = "v1.37.2+k3s1"
     manifest, bundle, config = tmp_path / "budget.json", tmp_path / "bundle.tar.gz", tmp_path / "config.yaml"
@@ -169,7 +169,7 @@ def test_configured_version_applies_until_a_reload_removes_it(api, tmp_path):
         assert version_of(agent) == "1.37"
 
 
-@pytest.mark.long
+@pytest.mark.long(light=True)
 @pytest.mark.parametrize(("status", "version"), [(403, "v1.38.0"), (200, "v0.0.0-master"), (200, 1.38)])
 def test_agent_keeps_its_rules_until_the_node_has_a_readable_version(api, tmp_path, status, version):
     (tmp_path / "state").mkdir(mode=0o700)

@@ -25,7 +25,7 @@ stage_lint() {
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
 # cgroups of their own. The cluster needs less than one core, but in bursts.
 # A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
-declare -A WEIGHTS=([cluster]=15360 [vm]=20480 [tests]=10240)
+declare -A WEIGHTS=([cluster]=15360 [vm]=20480 [tests]=10240 [tools]=10240)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)
@@ -81,7 +81,7 @@ stage_root() {
 }
 
 stage_tools() {
-    rotating weighted tests make test-tools
+    rotating weighted tools make test-tools
     rotating .venv/bin/python -m tests.rotation passed tools
 }
 

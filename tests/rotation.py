@@ -25,15 +25,15 @@ from tests.systemd.cache import REPOSITORY, cache_directory
 
 VARIABLE = "PINFOLD_ROTATION"
 BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
-GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8")
+GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8", "9")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
 LIMIT_MINUTES = 55  # for a full run on two cores of a 2 GHz Xeon without KVM
 
 # The minutes of a run without checks, on that machine. They are fitted to the totals of runs, and a run can exceed them.
 CLUSTER_MINUTES = 22  # until the stage `cluster` ends, which follows `root`
-VM_MINUTES = 15  # until the stage `vm:kubelet` ends, which follows `lint`
-TEST_MINUTES = 32  # the stages `test`, `wheel`, `slow` and `tools`, one after another
-TEST_MINUTES_AFTER_VM = 22  # what remains of those after the last virtual machine, which leaves them only one core
+VM_MINUTES = 21  # until the stage `vm:kubelet` ends, which follows `lint`
+TEST_MINUTES = 32  # the stages `test`, `wheel` and `slow`, one after another
+TOOLS_MINUTES = 4  # the stage `tools`
 
 
 class RotationError(Exception):
@@ -81,16 +81,17 @@ def is_selected(config: pytest.Config, name: str) -> bool:
 def estimate_minutes(names: Collection[str]) -> int:
     """Return an estimate of a full run with these checks.
 
-    `.ci/run` gives one core to the cluster, and the other to the virtual machines. The other tests get the first core that
-    becomes free. So a check is free if it lengthens a sequence of stages that ends early enough.
+    `.ci/run` gives one core to the cluster, and the other to the virtual machines. `test`, `wheel` and `slow` get the first
+    core that becomes free, and `tools` gets the second. So a check is free if it lengthens a sequence of stages that ends early enough.
     """
     added: Counter[str] = Counter()
     for name in names:
         added[CHECKS[name].stage.partition(":")[0]] += CHECKS[name].minutes
     cluster = CLUSTER_MINUTES + added["root"] + added["cluster"]
     machines = VM_MINUTES + added["vm"]
-    tests = max(min(cluster, machines) + TEST_MINUTES, machines + TEST_MINUTES_AFTER_VM) + added["tools"]
-    return max(cluster, tests)
+    first_core = min(cluster, machines) + TEST_MINUTES
+    second_core = max(cluster, machines) + TOOLS_MINUTES + added["tools"]
+    return max(first_core, second_core)
 
 
 def add_checks(value: str, reasons: Mapping[str, str]) -> tuple[str, list[str]]:

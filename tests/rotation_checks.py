@@ -34,12 +34,9 @@ DEVICE_PLUGIN = (
     "tests/e2e/device_outages.py",
     "tests/e2e/test_devices.py",
 )
-# A group has mostly cluster checks or only virtual machines, because both at once delay the other stages (`estimate_minutes`).
+# A group has either cluster checks or virtual machines, because both at once delay the other stages (`estimate_minutes`).
 # Most of the stage `vm:kubelet` always runs. The check of that name adds steps to it.
 CHECKS = {
-    "chart-partition": Check(
-        "1", 6, "cluster", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")
-    ),
     "chart-rollback": Check(
         "1",
         7,
@@ -56,6 +53,17 @@ CHECKS = {
     "device-upgrade": Check(
         "1", 14, "cluster", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py"), runs_on_oldest=False
     ),
+    "manifests": Check(
+        "1",
+        3,
+        "cluster",
+        (
+            *CLEANUP,
+            "examples/kubernetes/daemonset.yaml",
+            "examples/kubernetes/kustomization.yaml",
+            "examples/kubernetes/rbac.yaml",
+        ),
+    ),
     "unpinned-restart": Check(
         "1",
         3,
@@ -66,26 +74,13 @@ CHECKS = {
             "tests/e2e/test_agent_down.py",
         ),
     ),
-    "vm:kubelet": Check(
-        "1",
-        7,
-        "vm:kubelet",
-        (
-            "agent/commands/handover",
-            "agent/daemon/enforce/inheritance.py",
-            "agent/formats/stored/kubelet_files/",
-            "agent/migration/unpin.py",
-            "agent/node/cgroups/runtime.py",
-            "agent/node/state/kubelet_files.py",
-            "agent/policy/cgroups/inheritance.py",
-            "agent/policy/migration.py",
-            "docs/guides/migration.md",
-            "tests/node_vm/inside_kubelet.py",
-            "tests/node_vm/inside_twin.py",
-            "tests/node_vm/test_kubelet.py",
-        ),
-        runs_on_oldest=False,
+    "image": Check(
+        "2",
+        2,
+        "tools",
+        ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py"),
     ),
+    "pythons": Check("2", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
     "real-pages": Check(
         "2",
         10,
@@ -106,7 +101,7 @@ CHECKS = {
     ),
     "ways-out": Check(
         "2",
-        4,
+        5,
         "vm:kubelet",
         (
             "agent/daemon/leaving.py",
@@ -117,32 +112,26 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
-    "overload": Check(
-        "3",
-        2,
-        "cluster",
-        (
-            "agent/daemon/enforce/gate.py",
-            "agent/daemon/enforce/start_",
-            "agent/process/own_",
-            "tests/e2e/test_workloads.py",
-        ),
-    ),
-    "release": Check(
+    "nspawn": Check(
         "3",
         8,
-        "cluster",
-        ("release/sbom.py", "release/targets.mk", "tests/e2e/smoke.py", "tests/e2e/test_release.py"),
+        "tools",
+        (
+            "agent/daemon/host_queues/",
+            "agent/installation/",
+            "agent/policy/host_units/",
+            "docs/guides/install.md",
+            "docs/guides/standalone.md",
+            "release/bundle.py",
+            "systemd/",
+            "tests/systemd/",
+        ),
     ),
-    "root-benchmarks": Check("3", 2, "root", ("benchmarks/", "tests/benchmarks/")),
     "slices": Check(
         "3",
         4,
         "vm:kubelet",
         ("agent/daemon/enforce/loaded_cpusets.py", "agent/node/cgroups/drop_ins.py", "tests/node_vm/inside_slices.py"),
-    ),
-    "stalled-watch": Check(
-        "3", 3, "cluster", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
     ),
     "vm:interference": Check(
         "4",
@@ -198,17 +187,6 @@ CHECKS = {
     "kubectl-plugin": Check(
         "5", 2, "cluster", ("agent/kube/reports.py", "agent/kubectl/", "tests/e2e/test_kubectl_plugin.py")
     ),
-    "manifests": Check(
-        "5",
-        3,
-        "cluster",
-        (
-            *CLEANUP,
-            "examples/kubernetes/daemonset.yaml",
-            "examples/kubernetes/kustomization.yaml",
-            "examples/kubernetes/rbac.yaml",
-        ),
-    ),
     "migration": Check(
         "5",
         5,
@@ -219,21 +197,6 @@ CHECKS = {
             "docs/guides/migration.md",
             "tests/e2e/test_migration.py",
             "tests/e2e/test_readmission.py",
-        ),
-    ),
-    "nspawn": Check(
-        "5",
-        8,
-        "tools",
-        (
-            "agent/daemon/host_queues/",
-            "agent/installation/",
-            "agent/policy/host_units/",
-            "docs/guides/install.md",
-            "docs/guides/standalone.md",
-            "release/bundle.py",
-            "systemd/",
-            "tests/systemd/",
         ),
     ),
     "queues": Check(
@@ -290,19 +253,6 @@ CHECKS = {
     "twin-shapes": Check(
         "5", 4, "cluster", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")
     ),
-    "chart-policies": Check(
-        "6",
-        6,
-        "cluster",
-        (
-            *CLEANUP,
-            "charts/pinfold/templates/_admission.tpl",
-            "charts/pinfold/templates/admission.yaml",
-            "tests/chart/namespace_policies.py",
-            "tests/e2e/test_chart.py",
-            "tests/e2e/test_dedicated_pools.py",
-        ),
-    ),
     "combined-rounds": Check(
         "6",
         5,
@@ -324,12 +274,6 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
-    "image": Check(
-        "6",
-        2,
-        "tools",
-        ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py"),
-    ),
     "ipv6": Check(
         "6",
         2,
@@ -343,7 +287,6 @@ CHECKS = {
             "tests/e2e/test_chart_accountant.py",
         ),
     ),
-    "pythons": Check("6", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
     "vm:isolcpus": Check(
         "7",
         17,
@@ -363,6 +306,26 @@ CHECKS = {
             "tests/node_vm/test_isolcpus.py",
             "tests/twin/host.py",
         ),
+    ),
+    "vm:kubelet": Check(
+        "7",
+        7,
+        "vm:kubelet",
+        (
+            "agent/commands/handover",
+            "agent/daemon/enforce/inheritance.py",
+            "agent/formats/stored/kubelet_files/",
+            "agent/migration/unpin.py",
+            "agent/node/cgroups/runtime.py",
+            "agent/node/state/kubelet_files.py",
+            "agent/policy/cgroups/inheritance.py",
+            "agent/policy/migration.py",
+            "docs/guides/migration.md",
+            "tests/node_vm/inside_kubelet.py",
+            "tests/node_vm/inside_twin.py",
+            "tests/node_vm/test_kubelet.py",
+        ),
+        runs_on_oldest=False,
     ),
     "vm:isolation": Check(
         "8",
@@ -400,5 +363,42 @@ CHECKS = {
             "tests/node_vm/inside.py",
             "tests/node_vm/test_node.py",
         ),
+    ),
+    "chart-partition": Check(
+        "9", 6, "cluster", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")
+    ),
+    "chart-policies": Check(
+        "9",
+        6,
+        "cluster",
+        (
+            *CLEANUP,
+            "charts/pinfold/templates/_admission.tpl",
+            "charts/pinfold/templates/admission.yaml",
+            "tests/chart/namespace_policies.py",
+            "tests/e2e/test_chart.py",
+            "tests/e2e/test_dedicated_pools.py",
+        ),
+    ),
+    "overload": Check(
+        "9",
+        2,
+        "cluster",
+        (
+            "agent/daemon/enforce/gate.py",
+            "agent/daemon/enforce/start_",
+            "agent/process/own_",
+            "tests/e2e/test_workloads.py",
+        ),
+    ),
+    "release": Check(
+        "9",
+        8,
+        "cluster",
+        ("release/sbom.py", "release/targets.mk", "tests/e2e/smoke.py", "tests/e2e/test_release.py"),
+    ),
+    "root-benchmarks": Check("9", 2, "root", ("benchmarks/", "tests/benchmarks/")),
+    "stalled-watch": Check(
+        "9", 3, "cluster", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
     ),
 }

@@ -275,9 +275,9 @@ def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
 
 def test_misspelled_group_is_rejected():
     with pytest.raises(
-        RotationError, match="no such group or check: 9; choose from: 1, 2, 3, 4, 5, 6, 7, 8, all, none, "
+        RotationError, match="no such group or check: 0; choose from: 1, 2, 3, 4, 5, 6, 7, 8, 9, all, none, "
     ):
-        parse("1,9")
+        parse("1,0")
 
 
 @pytest.mark.long

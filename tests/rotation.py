@@ -82,7 +82,7 @@ def estimate_minutes(names: Collection[str]) -> int:
     """Return an estimate of a full run with these checks.
 
     `.ci/run` gives one core to the cluster, and the other to the virtual machines. `test`, `wheel` and `slow` get the first
-    core that becomes free, and `tools` gets the second. So a check is free if it lengthens a sequence of stages that ends early enough.
+    core that becomes free, and `tools` gets the second. So a check is free if its sequence of stages still ends early enough.
     """
     added: Counter[str] = Counter()
     for name in names:

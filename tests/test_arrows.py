@@ -77,7 +77,7 @@ LAYERS = {
         "admission",
         "repair",
         "cgroups",
-        "host_isolation podresources reconcile runtime_status",
+        "host_isolation podresources reconcile runtime_status shortage",
         "dry_run interference_causes occupancy",
     ],
     "formats": ["parsing status_types", "served workloads", "queues results", "protocols stored"],

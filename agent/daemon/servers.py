@@ -26,6 +26,7 @@ from agent.model.problems import Problem
 from agent.model.topology import Topology
 from agent.node.machine.topology import read_topology
 from agent.policy.reconcile.devices import requested_tokens
+from agent.policy.shortage import find_shortages
 from agent.serve.control import ControlServer
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 from agent.serve.loop import ServingLoop
@@ -228,6 +229,7 @@ class AgentServers:
             released=view.released,
             interference=daemon.interference(),
             problems=view.list_problems(),
+            shortages=find_shortages(view.managers, view.state).values(),
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:

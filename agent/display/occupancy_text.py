@@ -8,6 +8,7 @@ from typing import Any
 from agent.display.table import Cell, TableLayout, Tone, table_lines
 from agent.model.byte_sizes import format_bytes, format_compared_bytes
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count, format_numa_nodes
 from agent.model.quantity import Quantity
 from agent.model.verdicts import format_cause
 
@@ -54,7 +55,7 @@ def format_report_pods(report: Mapping[str, Any], *, wide: bool = False, width: 
 def format_pod_sizes(
     report: Mapping[str, Any], *, wide: bool = False, width: int | None = None, needs_queue: bool = True
 ) -> Iterator[str]:
-    """Yield a table row for each resource of each pod, followed by the resizes that have not completed.
+    """Yield a table row for each resource of each pod, followed by the resizes that have not completed and the shortages.
 
     needs_queue: whether a narrow table keeps the pods' queues.
     """
@@ -78,9 +79,22 @@ def format_pod_sizes(
     layout = TableLayout(optional=optional[::-1], names=("POD", "QUEUE", "RESOURCE"))
     yield from table_lines(heads, [[row[head] for head in heads] for row in rows], width=width, layout=layout)
     for pod in pods:
+        name = f"{pod['namespace']}/{pod['name']}"
         if (resize := pod["resize"])["state"] != "none":
             why = format_cause(resize.get("message") or resize.get("reason") or "")
-            yield f"{pod['namespace']}/{pod['name']} resize {resize['state']}" + (f": {why}" if why else "")
+            yield f"{name} resize {resize['state']}" + (f": {why}" if why else "")
+        if shortage := pod.get("shortage"):
+            missing = " and ".join(map(_describe_missing_amount, shortage["missing"]))
+            yield f"{name} shortage {shortage['reason']}: lacks {missing}"
+
+
+def _describe_missing_amount(missing: Mapping[str, Any]) -> str:
+    if missing["resource"] == "cpu":
+        amount = format_count(missing["milliCpus"] // 1000, "exclusive CPU")
+    else:
+        amount = f"{format_bytes(missing['amount'])} of pinned {missing['resource']}"
+    nodes = CPUSet.of(int(_numa_id(zone)) for zone in missing["zones"])
+    return f"{amount} on {format_numa_nodes(nodes.mask)}" if nodes else amount
 
 
 def _build_pod_rows(pod: Mapping[str, Any], *, wide: bool) -> Iterator[dict[str, str | Cell]]:

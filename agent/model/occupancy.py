@@ -53,6 +53,14 @@ class ResizeReport:
     shortfall: tuple[Shortfall, ...] = ()  # the resources that a deferred or infeasible resize lacks
 
 
+@dataclass(frozen=True, slots=True)
+class Shortage:
+    """The exclusive CPUs and pinned memory that a pod was granted, but does not have."""
+
+    reason: str  # one of `agent.policy.shortage.REASONS`
+    missing: tuple[Shortfall, ...]  # never empty; the amounts include what is free but not allocated yet
+
+
 class GPUMemory(NamedTuple):
     """A request for GPU memory: the number of GPUs, and the memory needed on each in MiB."""
 
@@ -87,6 +95,7 @@ class PodOccupancy:
     # unplaced, degraded: the message of that problem, or "" if the pod does not have it
     unplaced: str = ""
     degraded: str = ""
+    shortage: Shortage | None = None
     # gpu_hundredths, requested_gpu_hundredths: the effective and the desired GPUs, as KAI counts them
     gpu_hundredths: int = 0
     requested_gpu_hundredths: int = 0
@@ -172,6 +181,7 @@ class BoundPod(NamedTuple):
 
 STATUS_ANNOTATION = "pinfold.dev/status"  # set on pods and on NodeResourceTopology objects
 NOT_PINNED_ANNOTATION = "pinfold.dev/not-pinned"  # set on pods with `reports.kubernetes.unplacedAnnotations`
+SHORTAGE_ANNOTATION = "pinfold.dev/shortage"  # likewise
 
 
 @dataclass(frozen=True, slots=True)

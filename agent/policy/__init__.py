@@ -21,6 +21,7 @@ resources. preferences.py restricts a decision to the CPUs that a pod accepts. p
 refusal.py has the exception for a rejection, which callers receive as a result.
 peak.py says what a pod must hold.
 differences.py compares an allocation with the pod's size and the policy, and marks.py derives the pod's mark from that.
+shortage.py says what a marked pod lacks.
 grants.py releases a pod's allocation, room.py reserves what waiting resizes need, and available.py computes what one
 more pod could be allocated.
 avoidance.py keeps new allocations off the CPUs of confined host units, and host_isolation.py keeps the host off exclusive

@@ -47,6 +47,7 @@ class Reason(StrEnum):
 
 RESIZE_REASONS = (Reason.PINS_KEPT, Reason.RESIZE_SHORT)
 SHORTAGE_REASONS = (Reason.CPUS_MISSING, Reason.MEMORY_SHORTENED)
+WHOLE_POD = ""  # in place of a container's name
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,9 @@ class Difference:
     reason: Reason
     text: str
     cpus: CPUSet = field(default_factory=CPUSet)  # the CPUs that a repair must replace
+    # container, missing: for a difference in size, whose it is, and the CPUs or bytes that it lacks by resource
+    container: str = WHOLE_POD
+    missing: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,13 +194,17 @@ def _is_pod_level(grants: Grants, uid: str) -> bool:
     return uid in grants.cpu.pod_entries or uid in grants.memory.pod_entries
 
 
+def _label(container: str) -> str:
+    return "the pod" if container == WHOLE_POD else f"container {container}"
+
+
 def _compare_cpu_counts(grants: Grants, record: PodRecord, requests: ExclusiveRequests) -> Iterator[Difference]:
     """Only a resize leaves a pod with more than it requests, so nothing else can make the agent take CPUs away."""
     pod, cpu = record.pod, grants.cpu
     entries = cpu.entries.get(pod.uid, {})
     is_resized = Obligation.RESIZE in record.obligations
     is_pod_level = bool(requests.pod_cpus) or pod.uid in cpu.pod_entries
-    counts = [("the pod", len(cpu.held_by(pod.uid)), requests.pod_cpus)] if is_pod_level else []
+    counts = [(WHOLE_POD, len(cpu.held_by(pod.uid)), requests.pod_cpus)] if is_pod_level else []
     shared = set()
     for container in pod.containers:
         name = container.name
@@ -204,13 +212,14 @@ def _compare_cpu_counts(grants: Grants, record: PodRecord, requests: ExclusiveRe
         if is_init and not (is_resized or name in entries or name in record.first.cpus):
             continue  # it had finished when the pod was adopted
         held = len(entries[name]) if has_slice(cpu, pod, container) else 0
-        counts.append((f"container {name}", held, requests.cpus.get(name, 0)))
+        counts.append((name, held, requests.cpus.get(name, 0)))
         if is_pod_level and not held and not is_init:
             shared.add(entries.get(name))
-    for label, held, wanted in counts:
+    for name, held, wanted in counts:
         if held < wanted or (is_resized and held > wanted):
-            text = f"{label} has {format_count(held, 'exclusive CPU')} instead of {wanted}"
-            yield Difference(Reason.RESIZE_SHORT if is_resized else Reason.CPUS_MISSING, text)
+            text = f"{_label(name)} has {format_count(held, 'exclusive CPU')} instead of {wanted}"
+            reason = Reason.RESIZE_SHORT if is_resized else Reason.CPUS_MISSING
+            yield Difference(reason, text, container=name, missing={"cpu": max(wanted - held, 0)})
     if is_resized and len(shared) > 1:
         yield Difference(Reason.RESIZE_SHORT, "a container has not joined the pod shared pool")
 
@@ -219,7 +228,7 @@ def _compare_memory_sizes(grants: Grants, record: PodRecord, requests: Exclusive
     pod, memory = record.pod, grants.memory
     entries = memory.entries.get(pod.uid, {})
     is_resized = Obligation.RESIZE in record.obligations
-    sizes = [("the pod", sum_blocks(memory.pod_entries.get(pod.uid, ())), requests.pod_memory or {})]
+    sizes = [(WHOLE_POD, sum_blocks(memory.pod_entries.get(pod.uid, ())), requests.pod_memory or {})]
     for container in pod.containers:
         wanted = requests.memory.get(container.name, {})
         held = sum_blocks(entries.get(container.name, ()))
@@ -227,13 +236,14 @@ def _compare_memory_sizes(grants: Grants, record: PodRecord, requests: Exclusive
             if container.name not in entries or pod.uid in memory.pod_entries:
                 continue
             held = Counter(wanted) - find_init_shortage(pod, entries, container.name, wanted)
-        sizes.append((f"container {container.name}", held, wanted))
-    for label, held, wanted in sizes:
+        sizes.append((container.name, held, wanted))
+    for name, held, wanted in sizes:
         for resource, size in wanted.items():
             if held[resource] < size or (is_resized and held[resource] > size):
                 amount = print_bytes(held[resource])
-                text = f"{label} has {amount} of pinned {resource} instead of {print_bytes(size)}"
-                yield Difference(Reason.RESIZE_SHORT if is_resized else Reason.MEMORY_SHORTENED, text)
+                text = f"{_label(name)} has {amount} of pinned {resource} instead of {print_bytes(size)}"
+                reason = Reason.RESIZE_SHORT if is_resized else Reason.MEMORY_SHORTENED
+                yield Difference(reason, text, container=name, missing={resource: max(size - held[resource], 0)})
 
 
 def _compare_numa_nodes(managers: Managers, grants: Grants, record: PodRecord) -> Iterator[Difference]:

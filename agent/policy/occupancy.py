@@ -58,6 +58,7 @@ from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
+from agent.policy.shortage import find_shortages
 
 _SPEC = SizingOptions()
 
@@ -129,13 +130,16 @@ class OccupancyMaker:
         gates, machine, rule = managers.gates, managers.machine, managers.resize_rule
         splits = self._splits.bytes_by_pod(state.grants.memory, state.pods)
         groups = find_memory_groups(state.grants.memory)
+        shortages = find_shortages(managers, state)
 
         def build_entry(uid: str) -> PodOccupancy:
             record = add_mark(state.pods[uid], marks.get(uid))
             entry = _pod_occupancy(record, state, gates, machine, splits.get(uid, {}), self._origin, rule)
+            if uid in shortages:
+                entry = replace(entry, shortage=shortages[uid])
             return _with_devices_and_memory_groups(entry, state, devices.pods.get(uid, {}), groups)
 
-        inputs = state.pods, marks, splits, devices.pods, *state.grants.allocation_maps
+        inputs = state.pods, marks, shortages, splits, devices.pods, *state.grants.allocation_maps
         pods = self._pods.update(build_entry, *inputs, context=(gates, machine, groups, rule))
         totals = self._totals.update(pods)
         most = unrequested(capacity, totals, len(pods))

@@ -10,7 +10,7 @@ increments and decrements its gauges, which can drift (k/k#141261); pinfold comp
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 from agent import __version__
 from agent.model.cpuset import CPUSet, format_list, union
 from agent.model.machine import Machine
+from agent.model.occupancy import Shortage
 from agent.model.pod import ContainerKind
 from agent.model.problems import Problem, ProblemKind
 from agent.model.state import PodPhase, ResizeState, State
@@ -31,6 +32,7 @@ from agent.policy.cgroups.interference import (
 )
 from agent.policy.cgroups.verification import EnforcementStatus, NodeVerification
 from agent.policy.memorymanager.shortage import Pool
+from agent.policy.shortage import REASONS
 from agent.serve.health import SourceHealth
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request, Response, Route
@@ -63,6 +65,7 @@ class NodeMetricsInput:
     interference: NodeInterference = field(default_factory=NodeInterference)
     has_startup_taint: bool = False
     problems: Sequence[Problem] = ()  # those of `pinfold status`
+    shortages: Collection[Shortage] = ()
 
 
 def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
@@ -150,6 +153,13 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         "pinfold_resizes",
         "Pods with an unfinished resize, by resize state.",
         [({"state": str(each)}, resizes[each]) for each in ResizeState if each is not ResizeState.NONE],
+    )
+    shortages = Counter(shortage.reason for shortage in snapshot.shortages)
+    yield build_gauge_family(
+        "pinfold_shortages",
+        "Pods with fewer exclusive CPUs or less pinned memory than they were granted, by reason. "
+        "ResizeDoesNotFit and PinsKept count the resizes that the kubelet has accepted and that are not pinned.",
+        [({"reason": reason}, shortages[reason]) for reason in REASONS],
     )
     yield build_gauge_family(
         "pinfold_mispinned_cgroups",

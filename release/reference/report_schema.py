@@ -8,8 +8,10 @@ from agent.config.schema import POLICIES
 from agent.formats.served.occupancy import PENDING_SCHEMA, SCHEMA
 from agent.model.pod import ContainerKind, QOSClass
 from agent.model.state import PodPhase, ResizeState
+from agent.policy.shortage import REASONS
 from agent.policy.topologymanager.options import TopologyScope
 from release.reference.config_schema import DIALECT, Schema
+from release.reference.markdown import code_list
 
 _STRING: Schema = {"type": "string"}
 _INTEGER: Schema = {"type": "integer"}
@@ -96,6 +98,7 @@ def report_schema() -> Schema:
         "PendingPod": _pending_pod(),
         "Container": _container(),
         "Resize": _resize(),
+        "Shortage": _shortage(),
         "Held": _held(),
     }
     return {"$schema": DIALECT, "title": "pinfold occupancy report", **report, "$defs": definitions}
@@ -145,7 +148,7 @@ def _pod() -> Schema:
         mebibytes=_field(_INTEGER, "The memory requested on each GPU, in MiB."),
     )
     return _object(
-        ["priority", "preemptible", "gpus", "requestedGpus", "gpuMemory", "unplaced", "degraded"],
+        ["priority", "preemptible", "gpus", "requestedGpus", "gpuMemory", "unplaced", "degraded", "shortage"],
         namespace=_field(_STRING, "The pod's namespace."),
         name=_field(_STRING, "The pod's name."),
         qos=_field(_enum(QOSClass), "The QoS class."),
@@ -166,6 +169,10 @@ def _pod() -> Schema:
         held=_field(_ref("Held"), "The pod-level allocation, or the sum of the containers' allocations, by zone."),
         unplaced=_field(_STRING, "Why the pod runs in the shared pool although it requested exclusive resources."),
         degraded=_field(_STRING, "Why the pod's allocation does not match its size or policy."),
+        shortage=_field(
+            _ref("Shortage"),
+            "Present while the pod has [less than it was granted](../concepts/reports.md#shortages), whatever `resize.state` is.",
+        ),
         containers=_field(_list(_ref("Container")), "The pod's containers."),
     )
 
@@ -198,20 +205,32 @@ def _container() -> Schema:
     )
 
 
-def _resize() -> Schema:
-    shortfall = _object(
+def _shortfall() -> Schema:
+    return _object(
         ["milliCpus", "amount"],
         resource=_field(_STRING, "The resource name."),
         milliCpus=_field(_INTEGER, "For `cpu`, the missing millicores."),
         amount=_field(_INTEGER, "For other resources, the missing bytes."),
         zones=_field(_list(_ZONE_NAME), "The zones in which the amount must be free. Empty means any."),
     )
+
+
+def _shortage() -> Schema:
+    return _object(
+        reason=_field(_STRING, f"One of {code_list(REASONS)}. Later versions can add reasons."),
+        missing=_field(
+            _list(_shortfall()), "What the pod was granted but does not have, even if a part of that is free."
+        ),
+    )
+
+
+def _resize() -> Schema:
     return _object(
         ["reason", "message", "shortfall"],
-        state=_field(_enum(ResizeState), "The resize state."),
+        state=_field(_enum(ResizeState), "The resize state. For a Kubernetes pod, it is the kubelet's."),
         reason=_field(_STRING, "A machine-readable reason for the state."),
         message=_field(_STRING, "A human-readable reason for the state."),
-        shortfall=_field(_list(shortfall), "What a deferred or infeasible resize lacks."),
+        shortfall=_field(_list(_shortfall()), "What a deferred or infeasible resize lacks."),
     )
 
 

@@ -33,6 +33,7 @@ from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
 from agent.policy.room import describe_blocking_pods, effective_reservations, free_for_new_pods
+from agent.policy.shortage import find_shortages
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity
 from tests.support.machines import read_machine
@@ -218,6 +219,32 @@ class Model:
                     self.managers, fit, self.state, named("probe", guaranteed(str(cpus), str(size or 1)))
                 )
                 assert verdict.admitted, f"{zone}: {verdict.message}"
+
+    def check_shortages(self) -> None:
+        """The report has a shortage exactly for the pods that lack something, and a restart does not change it."""
+        shortages = find_shortages(self.managers, self.state)
+        assert shortages == find_shortages(self.managers, decode(encode(self.state)))
+        grants = self.state.grants
+        for name, record in self.state.pods.items():
+            missing = {"cpu": 0, "memory": 0}
+            for each in shortages[name].missing if name in shortages else ():
+                missing[each.resource] += each.amount // 1000 if each.resource == "cpu" else each.amount
+            assert bool(record.degraded or record.unplaced) or name not in shortages
+            if record.unplaced is not None:
+                assert name in shortages
+            elif self.shapes[name] in ("one", "two") and self.source == "kubelet":
+                lacking = {"cpu": 0, "memory": 0}
+                for container in self.pods[name].containers:
+                    cpus, size = (container.resources.requests[resource].number for resource in lacking)
+                    if cpus % 1 == 0:
+                        lacking["cpu"] += max(cpus - len(grants.cpu.entries.get(name, {}).get(container.name, ())), 0)
+                    if self.managers.memory is not None:
+                        lacking["memory"] += size - sum(
+                            each.size for each in grants.memory.entries[name][container.name]
+                        )
+                assert missing == lacking, name
+            elif name in grants.cpu.pod_entries:
+                assert missing["cpu"] >= self.lacks(name)[0], name
 
     def check_reservations_are_bounded(self) -> None:
         """What new pods cannot use is reserved, by resizes that lack at least as much and complete on an empty node."""

@@ -13,15 +13,19 @@ import pytest
 import yaml
 
 from agent.client import connect_pod_resources
+from agent.formats.served.occupancy import encode_occupancy
 from agent.formats.stored.state import decode
 from agent.formats.workloads.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
 from agent.node.state.store import NAME
+from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from tests.e2e import unusual_pods
 from tests.fleet.agents import NOW
 from tests.fleet.kubelets import Node, job
 from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet, serving
+from tests.policy.reconcile.granted_node import Node as GrantedNode
+from tests.policy.resizing import capacity
 from tests.release.earlier import PREVIOUS, extract_release
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
 from tests.support.waiting import wait_until
@@ -317,6 +321,22 @@ def test_previous_extender_reads_the_annotations_of_a_busy_node(previous):
         f"print(json.dumps([placement.put_report(json.load(sys.stdin), {NOW}), placement.count_nodes()['exact']]))"
     )
     assert json.loads(run(previous, "-c", program, given=json.dumps(node.publish()))) == ["", 1]
+
+
+def test_previous_accountant_and_command_read_a_report_with_a_shortage(previous):
+    node = GrantedNode()
+    for name, cpus in (("db", "1"), ("cache", "1"), ("db", "3")):
+        node.put(name, cpus)
+    report = OccupancyMaker(NodeIdentity("worker-1")).report(node.state, node.managers, capacity("cpu=7"), 0)
+    assert report.pods["db"].shortage is not None
+    program = (
+        "import json, sys\n"
+        "from agent.display.occupancy_text import format_occupancy\n"
+        "from agent.queues.accounting.node_report import decode_report\n"
+        "body = sys.stdin.buffer.read()\n"
+        "print(next(format_occupancy(json.loads(body))), decode_report(body).pods['db'].allocated.cpu // 10**9)"
+    )
+    assert run(previous, "-c", program, given=encode_occupancy(report)) == "node worker-1: pods occupy 4 of 7 CPUs 3\n"
 
 
 def test_stored_enumerations_have_no_new_value(previous):

@@ -26,6 +26,7 @@ from agent.model.occupancy import (
     PendingPod,
     PodOccupancy,
     ResizeReport,
+    Shortage,
     Terms,
     Zone,
 )
@@ -207,6 +208,7 @@ def encode_pod(pod: PodOccupancy) -> dict[str, Any]:
         "resize": _encode_resize(pod.resize),
         "held": _encode_allocations(pod.held),
         **{name: text for name, text in (("unplaced", pod.unplaced), ("degraded", pod.degraded)) if text},
+        **({} if pod.shortage is None else {"shortage": _encode_shortage(pod.shortage)}),
         "containers": [_encode_container(container) for container in pod.containers],
     }
 
@@ -245,6 +247,10 @@ def _encode_resize(resize: ResizeReport) -> dict[str, Any]:
         **{name: text for name, text in (("reason", resize.reason), ("message", resize.message)) if text},
         **({"shortfall": [_encode_resource_shortfall(lack) for lack in resize.shortfall]} if resize.shortfall else {}),
     }
+
+
+def _encode_shortage(shortage: Shortage) -> dict[str, Any]:
+    return {"reason": shortage.reason, "missing": list(map(_encode_resource_shortfall, shortage.missing))}
 
 
 def _encode_resource_shortfall(shortfall: Shortfall) -> Mapping[str, Any]:

@@ -43,6 +43,7 @@ def test_resizes_keep_their_invariants(numbers, captured) -> None:
             model.check_accounts()
             model.check_available_is_admitted()
             model.check_reservations_are_bounded()
+            model.check_shortages()
             if model.source == "kubelet":
                 model.check_containers_can_use_what_is_granted()
         model.check_nothing_is_left_to_do()

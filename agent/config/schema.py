@@ -774,7 +774,8 @@ class KubernetesReportsSection(Section):
     placementAnnotations: bool = True
     """Annotate pods with the NUMA nodes of their exclusive CPUs, memory and devices, for KAI-Scheduler's `numa` plugin."""
     unplacedAnnotations: bool = False
-    """Annotate unplaced pods with the reason why they lack their exclusive CPUs or memory."""
+    """Annotate unplaced pods with the reason why they lack their exclusive CPUs or memory (`pinfold.dev/not-pinned`),
+    and pods that have less than they were granted with a reason code (`pinfold.dev/shortage`)."""
     status: bool = False
     """Publish the node's health, a heartbeat and the state of each pod as annotations for `kubectl pinfold`. Requires
     `nodeResourceTopology`."""

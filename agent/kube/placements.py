@@ -1,4 +1,4 @@
-"""Writes pod annotations: a pod's exclusive resources per NUMA node, the reason why it is not pinned, and its status.
+"""Writes pod annotations: a pod's exclusive resources per NUMA node, why it is not pinned or lacks a part, and its status.
 
 Each merge patch includes the pod's UID, so it never affects a new pod with the same name. If another program writes the
 same annotation, pinfold reports the conflict and keeps that program's value, unless `force` is set.
@@ -30,7 +30,8 @@ from agent.kube.report_parts import (
     is_pod_update_denied,
 )
 from agent.model.derived import IncrementalCache
-from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION, Occupancy, Pinning
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, Occupancy, Pinning
+from agent.policy.shortage import UNPLACED
 from agent.process.worker import backoff_seconds
 
 _FOREIGN_WINDOW_SECONDS = 600.0
@@ -51,12 +52,22 @@ class Annotation:
     # Whether it stands in for KAI-Scheduler's exporter. Like that program, pinfold then annotates mirror pods too. While
     # pinfold does not pin, the exporter's values are the true ones.
     is_for_kai: bool = False
+    is_delayed: bool = (
+        False  # whether it is added only after `WriterOptions.delay_seconds`; changes and removals never wait
+    )
+
+
+def _shortage_reason(report: Occupancy, uid: str) -> Values:
+    """A pod that is unplaced from its start has NOT_PINNED, and needs no second write."""
+    shortage = report.pods[uid].shortage
+    return (None if shortage is None or shortage.reason == UNPLACED else shortage.reason,)
 
 
 PLACEMENT = Annotation((OBSERVED, MEMORY_GROUPS), encode_kai_annotations, is_for_kai=True)
 NOT_PINNED = Annotation(
     (NOT_PINNED_ANNOTATION,), lambda report, uid: (report.pods[uid].unplaced or None,), outlives_pod=True
 )
+SHORTAGE = Annotation((SHORTAGE_ANNOTATION,), _shortage_reason, is_delayed=True)
 STATUS = Annotation((STATUS_ANNOTATION,), lambda report, uid: (_status_annotations_by_uid(report).get(uid),))
 
 
@@ -99,7 +110,9 @@ class PodAnnotationWriter:
         self._unreported: set[str] = set()
         self._absent: set[str] = set()  # pods that do not exist in the API server
         self._ours: set[str] = set()
+        self._unconfirmed: set[str] = set()  # pods whose last update has failed, but may have been applied
         self._retries: dict[str, tuple[float, int]] = {}  # the next retry time and the number of attempts
+        self._add_at: dict[str, float] = {}  # when the delay ends, for the pods that lack the annotation
         self._denied: dict[str, AgentError] = {}
         self._changed: dict[str, float] = {}  # when another writer last changed the annotation
         self._given_up: set[str] = set()  # pods whose annotation is left to the other writer
@@ -130,6 +143,7 @@ class PodAnnotationWriter:
                 self._record_writer_conflict(uid, listed)
             self._remember_pod(uid, listed)
         self._absent.clear()
+        self._unconfirmed.clear()
         self._retries.clear()
 
     def _remember_pod(self, uid: str, listed: _ListedPod) -> None:
@@ -149,6 +163,9 @@ class PodAnnotationWriter:
         if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
             wanted = {uid: known[uid] if uid in self._foreign else none for uid in wanted}
         due = [uid for uid, values in wanted.items() if values != known.get(uid, none) or uid in self._retries]
+        if self._annotation.is_delayed:
+            lacking = [uid for uid in due if wanted[uid] != none and known.get(uid, none) == none]
+            self._add_at = {uid: self._add_at.get(uid, self._clock() + self._options.delay_seconds) for uid in lacking}
         # an update that has failed comes last, so that it cannot hold up the others
         for uid in sorted(due, key=lambda uid: self._retries.get(uid, (0.0, 0))[1]):
             self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
@@ -167,7 +184,7 @@ class PodAnnotationWriter:
     def _forget_pod(self, uid: str) -> None:
         for known in (self._values, self._names, self._mirrors, self._changed, self._retries, self._denied):
             known.pop(uid, None)
-        for uids in (self._absent, self._ours, self._foreign, self._given_up):
+        for uids in (self._absent, self._ours, self._unconfirmed, self._foreign, self._given_up):
             uids.discard(uid)
 
     def _list_pod_annotations(self, selector: str) -> dict[str, _ListedPod]:
@@ -220,9 +237,13 @@ class PodAnnotationWriter:
         self._mirrors[uid], self._retries[uid] = None, (self._clock() + delay, attempts + 1)
 
     def _patch_annotation(self, uid: str, values: Values) -> None:
-        if values == self._values.get(uid, self._none) or uid in self._absent or uid in self._given_up:
+        is_current = values == self._values.get(uid, self._none) and uid not in self._unconfirmed
+        if is_current or uid in self._absent or uid in self._given_up:
             self._retries.pop(uid, None)
             self._denied.pop(uid, None)
+            return
+        if self._clock() < self._add_at.get(uid, -inf):
+            self._retries[uid] = self._add_at[uid], 0
             return
         at, tries = self._retries.get(uid, (-inf, 0))
         if self._clock() < at:
@@ -234,7 +255,7 @@ class PodAnnotationWriter:
         self._reports.sleep_unless_stopped(self._next_write - self._clock())
         self._next_write = self._clock() + 1 / self._options.pods_per_second
         keys = zip(self._annotation.keys, self._values.get(uid, self._none), values, strict=True)
-        annotations = {key: new for key, old, new in keys if old != new}
+        annotations = {key: new for key, old, new in keys if old != new or uid in self._unconfirmed}
         patch = encode_body({"metadata": {"uid": object_uid, "annotations": annotations}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
         try:
@@ -245,6 +266,8 @@ class PodAnnotationWriter:
                 return
             if not isinstance(error, StatusError) or error.status not in _POD_CHANGED:
                 self._retries[uid] = self._clock(), tries + 1
+                if not isinstance(error, StatusError) or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                    self._unconfirmed.add(uid)
                 raise
             self._retries.pop(uid, None)
             if uid in self._mirrors:  # the kubelet recreates it
@@ -257,6 +280,7 @@ class PodAnnotationWriter:
         self._retries.pop(uid, None)
         self._denied.pop(uid, None)
         self._values[uid] = values
+        self._unconfirmed.discard(uid)
         self._foreign.discard(uid)
         self._ours.add(uid)
 

@@ -32,6 +32,8 @@ class WriterOptions:
     # delay of one extra write after the last change, which makes a caching scheduler retry its pending pods
     settled_seconds: float = 10.0
     pods_per_second: float = 50.0
+    # how long a shortage lasts before the pod is annotated, so that a wait for a neighbor's decrease causes no write
+    delay_seconds: float = 10.0
 
 
 class WriterConflictError(AgentError):

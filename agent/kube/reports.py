@@ -18,7 +18,7 @@ from agent.errors import AgentError
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
-from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS, PodAnnotationWriter
+from agent.kube.placements import NOT_PINNED, PLACEMENT, SHORTAGE, STATUS, PodAnnotationWriter
 from agent.kube.report_parts import WriterOptions
 from agent.kube.topology_object import TopologyObjectWriter
 from agent.model.occupancy import Occupancy
@@ -84,7 +84,11 @@ class ReportWriter:
                 get_pod_problem=self._find_pod_problem,
             )
             self._parts.append(_ReportPart(parts))
-        for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
+        for annotation, enabled in (
+            (PLACEMENT, options.placement),
+            (NOT_PINNED, options.unplaced),
+            (SHORTAGE, options.unplaced),
+        ):
             if enabled:
                 self._parts.append(
                     _ReportPart(PodAnnotationWriter(annotation, server, options, reports, clock, on_conflict))

@@ -52,7 +52,7 @@ spec:
           && object.metadata.?finalizers == oldObject.metadata.?finalizers
           && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
           && [variables.before, variables.after].all(each, each.all(key,
-               key in ["pinfold.dev/not-pinned", "pinfold.dev/status",
+               key in ["pinfold.dev/not-pinned", "pinfold.dev/shortage", "pinfold.dev/status",
                        "kai.scheduler/numa-placement-observed", "kai.scheduler/numa-memory-groups-observed"]
                  || variables.before[?key] == variables.after[?key])))
     - message: the agent may change nothing of a Node but remove its startup taint

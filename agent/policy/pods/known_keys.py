@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import lru_cache
 
-from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import (
     CLAIMED_CPU,
     CPU_PREFERENCES,
@@ -88,6 +88,7 @@ WRITTEN_KEYS = frozenset(
         *(
             STATUS_ANNOTATION,
             NOT_PINNED_ANNOTATION,
+            SHORTAGE_ANNOTATION,
             GRANTED_PREFERENCES,
             DEVICE_NUMA_NODE,
             DEVICE_NUMA_ERROR,

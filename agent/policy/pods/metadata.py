@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import PREDICTED_PLACEMENT, Pod
 from agent.policy.pods import kai
 from agent.policy.pods.required_plugins import REQUIRED_PLUGINS
@@ -15,7 +15,7 @@ _LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, *_DECISION_LABELS
 _ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/", PREDICTED_PLACEMENT)
 _ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io", REQUIRED_PLUGINS)
 # written by the agent, and the last one by the scheduler extender
-_OWN_ANNOTATIONS = frozenset({STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, "pinfold.dev/room-found"})
+_OWN_ANNOTATIONS = frozenset({STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, "pinfold.dev/room-found"})
 
 
 def used_labels(labels: Mapping[str, object], queue_label: str) -> dict[str, object]:

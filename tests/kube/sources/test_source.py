@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from agent.extender.cluster import WAKE_ANNOTATION
-from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS
+from agent.kube.placements import NOT_PINNED, PLACEMENT, SHORTAGE, STATUS
 from agent.kube.sources.listed_pods import PodCache
 from agent.kube.sources.source import PodSourceRunner
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, PLACEMENT_ANNOTATIONS
@@ -69,7 +69,8 @@ def test_only_changes_of_plain_shared_pods_may_wait(before, after, expected):
         ),
         ("annotations", f"{HIDE_HYPERTHREADS}/container.main", True),
         ("labels", "app.kubernetes.io/name", True),
-        *(("annotations", key, False) for key in (*STATUS.keys, *NOT_PINNED.keys, *PLACEMENT.keys, WAKE_ANNOTATION)),
+        *(("annotations", key, False) for each in (STATUS, NOT_PINNED, SHORTAGE, PLACEMENT) for key in each.keys),
+        ("annotations", WAKE_ANNOTATION, False),
         ("annotations", "example.com/note", False),
     ],
 )

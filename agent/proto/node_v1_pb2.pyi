@@ -37,7 +37,7 @@ class Position(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     epoch: _builtins.str
-    """Compared as a string. A new epoch begins at the first start and after any fallback to an older state."""
+    """Compared as a string. A state's epoch changes after a fallback to an older state, and a report's at every start of the agent."""
     generation: _builtins.int
     """Increases with every change within an epoch."""
     def __init__(

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from agent.serve.control_client import CONTROL_SOCKET
 from tests.docs.local_guides import CONCEPTS, Terminal, commands_with_output, local_blocks
-from tests.support.agents import PATIENCE_SECONDS, pod_text
+from tests.docs.pages import fenced
+from tests.kube.resizing_cluster import ResizingCluster
+from tests.kube.servers import served
+from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
 from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import Block, bash_blocks, blocks, guide_path, matches
 
 pytestmark = [
@@ -69,9 +74,9 @@ class Reader:
             yield
 
     @contextmanager
-    def program(self, page: str) -> Iterator[tuple[Callable[[], str], str]]:
+    def program(self, page: str, number: int = 0) -> Iterator[tuple[Callable[[], str], str]]:
         """Run a guide's program, and yield its output so far and the output that the guide shows."""
-        (block,) = (each for each in blocks(guide_path(page)) if each.language == "python")
+        block = [each for each in blocks(guide_path(page)) if each.language == "python"][number]
         (self.directory / "program.py").write_text(block.text)
         with self.in_other_terminal("python3 program.py") as output:
             wait_until(lambda: output().endswith("\n"), output)
@@ -110,6 +115,8 @@ def test_deferred_resize_reaches_the_queue_and_the_schedulers_program(tmp_path: 
         with reader.program("occupancy.md") as (output, shown):
             (tmp_path / "try/manifests/batch.yaml").unlink()
             wait_until(lambda: matches(shown, output()), output)
+        with reader.program("occupancy.md", 1) as (output, shown):
+            assert matches(shown, output())
         reader.follow([add_queue])
     with reader.agent(start):
         reader.follow(queue_checks)
@@ -152,3 +159,41 @@ def test_each_symptom_is_diagnosed_as_the_troubleshooting_guide_shows(tmp_path: 
         reader.follow(general)
     (tmp_path / "try/config.yaml").write_text('cpuManagerPolicy: static\nreservedSystemCPUs: "0,64"\n')
     reader.follow([replace(no_agent, text=f"{no_agent.text} --config try/config.yaml")])
+
+
+def test_program_follows_a_kubernetes_pod_through_an_increase_that_waits_and_a_decrease(tmp_path: Path) -> None:
+    steps = [
+        *bash_blocks("occupancy.md", "Follow a Kubernetes pod"),
+        *bash_blocks("occupancy.md", "An increase that waits"),
+        *bash_blocks("occupancy.md", "A decrease"),
+    ]
+    outputs = {block.text: f"{block.output}\n" for block in blocks(guide_path("occupancy.md"))}
+    *_, program = fenced(guide_path("occupancy.md"), "python")
+    (tmp_path / "follow.py").write_text(program.replace("connect()", 'connect("node.sock")'))
+    cluster, size, shown = ResizingCluster(), "4", ""
+    cluster.put("db", size)
+    settings = {
+        "node": {"name": "n1", "root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")},
+        "podResources": {"socket": str(tmp_path / "pr/kubelet.sock"), "upstream": None},
+        "topologyManagerPolicy": "single-numa-node",
+    }
+    with (
+        served(cluster.serve) as server,
+        closing(cluster),
+        running(tmp_path, sources={"manifests": None, "apiserver": {"url": server.url}}, **settings) as agent,
+    ):
+        agent.until_pod("db")
+        cluster.put("cache", "8")
+        agent.until_pod("cache")
+        with Reader(tmp_path).in_other_terminal("python3 follow.py") as output:
+            for command in steps:
+                changes = [lambda: None]
+                if resize := re.search(r'"limits":\{"cpu":"(\d+)"', command):
+                    old, size = size, resize[1]
+                    changes = [partial(cluster.put, "db", size, *rest) for rest in ((old,), (size, old), ())]
+                elif deletion := re.search(r"delete pod (\w+)", command):
+                    changes = [partial(cluster.delete, deletion[1])]
+                for change, lines in zip(changes, re.split(r"(?m)(?<=\n)(?=\S)", outputs[command]), strict=True):
+                    change()
+                    shown += lines
+                    wait_for_value(output, shown)

@@ -14,6 +14,7 @@ from fractions import Fraction
 from typing import Any
 
 from agent.model.cpuset import CPUSet, union
+from agent.model.occupancy import SHORTAGE_ANNOTATION
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.quantity import Quantity
 from tests.e2e.numa_node import DEVICES_PER_NUMA_NODE, GPU, NUMA_CPUS, RESERVED
@@ -174,6 +175,9 @@ def check_podresources_and_annotations(worker: Worker) -> None:
         groups = [{"memoryNodes": [f"node-{node}"], "amount": {"memory": "64Mi"}} for node in memory_nodes]
         assert json.loads(pod.annotations.get(MEMORY_GROUPS, "null")) == (groups if pod.is_guaranteed else None), name
         assert ("pinfold.dev/not-pinned" in pod.annotations) == (name in worker.unplaced), name
+        if name not in worker.unplaced:
+            reason = worker.entries[name]["degradedReason"] if len(cpus) < pod.exclusive else None
+            assert pod.annotations.get(SHORTAGE_ANNOTATION) == reason, name
 
 
 def check_topology_object(worker: Worker) -> None:

@@ -20,6 +20,7 @@ import grpc
 import pytest
 
 from agent.errors import AgentError
+from agent.model.occupancy import SHORTAGE_ANNOTATION
 from agent.model.pod import CPU_PREFERENCES
 from tests import rotation
 from tests.e2e import claims
@@ -33,6 +34,7 @@ from tests.e2e.numa_node import GPU, SIMULATED, bare_numa_worker
 from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, pod_group, queue, resource
 from tests.e2e.workloads import pod
 from tests.support.waiting import wait_until
+from tests.systemd.document import bash_blocks
 
 pytestmark = [
     pytest.mark.real,
@@ -218,6 +220,17 @@ class Mix:
         claiming = [entry for each in workers for entry in each.entries.values() if entry.get("claimedDevices")]
         self.seen.update("claims elsewhere" if entry["misaligned"] else "claims aligned" for entry in claiming)
         self.seen.update(degraded=sum(bool(entry["degraded"]) for each in workers for entry in each.entries.values()))
+        self._follow_resize_guide(pods)
+
+    def _follow_resize_guide(self, pods) -> None:
+        """Run the guide's commands for the pods whose resize waits. `_compare` has checked their annotations."""
+        reasons = {name: each.annotations.get(SHORTAGE_ANNOTATION) for name, each in pods.items()}
+        wait, list_pods = bash_blocks("resize.md", "Detect a resize that is not pinned")
+        for name in filter(reasons.get, reasons):
+            printed = self._cluster.run("bash", "-ec", wait.replace("pod/pinned", f"pod/{name}"))
+            assert printed.split()[-1] == reasons[name]
+            assert f"default/{name}" in self._cluster.run("bash", "-ec", list_pods).split()
+            self.seen["shortages"] += 1
 
     def _compare_queues(self, pods) -> None:
         """Compare the totals, and check that the webhook admits growth up to the limit, and no more."""

@@ -131,7 +131,7 @@ def test_agent_token_can_modify_only_objects_of_its_own_node(cluster):
         body = {"apiVersion": version, "kind": "NodeResourceTopology", "metadata": {"name": node}, "zones": []}
         return denial("PATCH", f"noderesourcetopologies/{node}", body, "apply-patch+yaml", f"apis/{version}")
 
-    mark = {"metadata": {"annotations": {"pinfold.dev/not-pinned": "test"}}}
+    mark = {"metadata": {"annotations": {"pinfold.dev/not-pinned": "test", "pinfold.dev/shortage": "test"}}}
     try:
         assert [patch("here", mark), event(NODE), topology(NODE)] == ["", "", ""]
         assert {patch("elsewhere", mark), event("node2"), topology("node2")} == {"change objects of its own node only"}

@@ -386,27 +386,27 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
         for mark, word in words.items():
             if note := get_note(pod, mark):
                 yield f"{name} " + toned(word, Tone.WARNING) + f": {format_cause(note)}"
-        if advice := pod.get("memoryNotPinned"):
+        if advice := get_note(pod, "memoryNotPinned"):
             yield f"{name} " + toned("memory not pinned", Tone.WARNING) + f": {advice}"
-        if granted := pod.get("cpuPreferences"):
+        if granted := get_note(pod, "cpuPreferences"):
             idle = union(CPUSet.parse(each.get("idleCpus", "")) for each in pod["containers"])
             yield f"{name} has the CPU preferences {describe_granted(granted, idle)}"
         if claimed := pod.get("claimedDevices"):
             yield f"{name} has claimed {describe_claimed_devices(claimed)}"
-        if unmet := pod.get("unmetPreferences"):
+        if unmet := get_note(pod, "unmetPreferences"):
             yield f"{name} " + toned("preferences not met", Tone.WARNING) + f": {unmet}"
-        if pod.get("resizeHint"):
+        if get_note(pod, "resizeHint"):
             yield f"  hint: {pod['resizeHint']}"
-        if split := pod.get("splitInMemoryGroup"):
+        if split := get_note(pod, "splitInMemoryGroup"):
             yield f"{name} is split in a memory group: {split}"
-        if lowered := pod.get("loweredQuotas"):
+        if lowered := get_note(pod, "loweredQuotas"):
             yield f"{name} has lowered CPU quotas, to share the pod's limit: {lowered}"
         if reservation := pod.get("reservation"):
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
             from agent.policy.differences import SHORTAGE_REASONS  # slow, and rarely needed
 
-            purpose = "what it has lost" if pod.get("degradedReason") in SHORTAGE_REASONS else "its resize"
+            purpose = "what it has lost" if get_note(pod, "degradedReason") in SHORTAGE_REASONS else "its resize"
             yield f"{name} " + toned("has room set aside", Tone.WARNING) + f" for {purpose}: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
             yield f"{name} shares CPUs: {format_cause(reason)}"

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 INTERNAL = "internal"  # in place of a description: `pinfold status -o json` does not print the key
 
 Measure = Literal["lost", "others", "steal"]
-# the keys of a pod that hold a reason or a message, and are otherwise empty or absent
+# the keys of a pod that hold a text, and are otherwise empty or absent
 PodNote = Literal[
     "notApplied",
     "waiting",
@@ -27,6 +27,11 @@ PodNote = Literal[
     "unmetPreferences",
     "memoryNotPinned",
     "resizeMessage",
+    "resizeHint",
+    "degradedReason",
+    "cpuPreferences",
+    "splitInMemoryGroup",
+    "loweredQuotas",
     "whyShared",
 ]
 
@@ -360,5 +365,5 @@ class Status(ProblemFields):
 
 
 def get_note(pod: PodEntry, key: PodNote) -> str:
-    """Return a reason or message of a pod, or "" if it has none."""
+    """Return a text of a pod, or "" if it has none. Unlike the key of `get`, mypy checks this one."""
     return pod.get(key, "")

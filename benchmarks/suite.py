@@ -27,7 +27,7 @@ BENCHMARKS = {
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",
     "admit_list": "admission of up to 4,096 pods at once (CPU time)",
-    "churn": "resizes that wait and pods that are rejected, with and without spreading over NUMA nodes",
+    "month": "pinned databases, waiting pods and alerts in simulated months of a node with pinned memory",
     "state_write": "one durable state write",
     "enforce": "from a change to written cpusets (root)",
     "gate": "start of a container that waits for its CPUs (root)",

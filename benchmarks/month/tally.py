@@ -1,0 +1,60 @@
+"""The counts and the hours of one month."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cache
+
+import yaml
+
+from benchmarks.month.node import Condition
+from benchmarks.month.pods import Kind
+from tests.docs.pages import ROOT
+
+_HOURS = {"s": 1 / 3600, "m": 1 / 60, "h": 1}
+
+
+@cache
+def read_alert_delays() -> Mapping[str, float]:
+    """Return the `for` of each shipped alert, in hours."""
+    delays = {}
+    for group in yaml.safe_load((ROOT / "docs/monitoring/alerts.yaml").read_text())["groups"]:
+        for rule in group["rules"]:
+            if "alert" in rule:
+                delay = rule.get("for", "0s")
+                delays[rule["alert"]] = int(delay[:-1]) * _HOURS[delay[-1]]
+    return delays
+
+
+@dataclass
+class Tally:
+    """What has happened so far."""
+
+    hours: float = 0.0
+    requested_hours: float = 0.0  # weighted by how full the node was
+    database_hours: float = 0.0
+    pinned_database_hours: float = 0.0
+    alert_hours: float = 0.0  # with at least one alert
+    hours_by_alert: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    arrived: Counter[Kind] = field(default_factory=Counter)
+    waited: Counter[Kind] = field(default_factory=Counter)  # the pods that could not start at once
+    resizes: int = 0  # that the kubelet has accepted
+    _true_since: Mapping[str, float] = field(default_factory=dict)  # by alert
+
+    def add(self, condition: Condition, fullness: float, hours: float) -> None:
+        """Count the next hours. An alert fires once its expression has been true for its `for`."""
+        start, end = self.hours, self.hours + hours
+        self.hours = end
+        self.requested_hours += fullness * hours
+        self.database_hours += condition.databases * hours
+        self.pinned_database_hours += condition.pinned_databases * hours
+        self._true_since = {alert: self._true_since.get(alert, start) for alert in condition.alerts}
+        longest = 0.0
+        for alert, since in self._true_since.items():
+            firing = end - max(start, since + read_alert_delays()[alert])
+            if firing > 0:
+                self.hours_by_alert[alert] += firing
+                longest = max(longest, firing)
+        self.alert_hours += longest

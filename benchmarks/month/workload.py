@@ -1,0 +1,192 @@
+"""The cluster's side of a month: the controllers, the scheduler and the kubelet, which count only the node's totals.
+
+Times are in hours. docs/performance.md states these assumptions beside the results.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from benchmarks.month.node import Node
+from benchmarks.month.pods import APP, GIB, NOTHING, Kind, Pod, Size, choose_sizes
+from benchmarks.month.tally import Tally
+
+DAY = 24
+MINUTE = 1 / 60
+_FILLING_HOURS = 1  # the empty node is filled first; that is not counted
+_DAEMONS = 6
+_MEAN_HOURS_TO_ROLLOUT = {
+    Kind.DATABASE: 14 * DAY,
+    Kind.SERVICE: 3 * DAY,
+    Kind.AUTOSCALED: 3 * DAY,
+    Kind.WEB: 3 * DAY,
+    Kind.DAEMON: 20 * DAY,
+}
+_MEAN_HOURS_TO_RESIZE = {Kind.DATABASE: 14 * DAY, Kind.AUTOSCALED: DAY}
+_MEAN_JOB_HOURS = {Kind.BATCH: 1, Kind.CRON: 3 * MINUTE}
+_JOB_PERIOD_HOURS = {Kind.BATCH: 6, Kind.CRON: DAY}
+_RESIZE_SIGMA = 0.2  # of the logarithm of a new size, around the pod's first one
+_WEEKLY_SWING = 0.06  # of `Profile.fullness`
+_MOST_OVERSHOOT = 0.12  # by how much a new pod may exceed `Profile.fullness`
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """A kind of node."""
+
+    name: str
+    weights: Mapping[Kind, int]  # of the pods that the scheduler offers
+    fullness: float = 0.78  # the scheduler offers pods until this share of the CPUs or the memory is requested
+    lifetime_factor: int = 1
+
+
+_DEDICATED = {Kind.DATABASE: 2, Kind.SERVICE: 8, Kind.AUTOSCALED: 4}
+MIXED = Profile("mixed", {Kind.DATABASE: 1, Kind.SERVICE: 8, Kind.AUTOSCALED: 4, Kind.WEB: 6})
+QUIET = Profile("quiet", _DEDICATED, lifetime_factor=5)
+FULL = Profile("full", _DEDICATED, fullness=0.88)
+
+
+class Workload:
+    """Runs the pods of one seed on a node."""
+
+    def __init__(self, node: Node, profile: Profile, seed: int) -> None:
+        self._node = node
+        self._profile = profile
+        self._chance = random.Random(seed)
+        allocatable = node.rules.node.allocatable
+        self._allocatable = Size(allocatable["cpu"].milli_value(), allocatable["memory"].value() >> 20)
+        self._now = -float(_FILLING_HOURS)
+        self._numbers = itertools.count()
+        self._events: list[tuple[float, int, Callable[[], object]]] = []
+        self._pods: list[Pod] = []
+        self._requested = NOTHING
+        self._has_changed = False
+        self._tally = Tally()
+
+    def run(self, days: int) -> Tally:
+        for _ in range(_DAEMONS):
+            self._create(Kind.DAEMON)
+        self._schedule()
+        while self._events[0][0] < 0:
+            self._run_next_event()
+        self._now, self._tally = 0.0, Tally()
+        for kind in _JOB_PERIOD_HOURS:
+            self._repeat_job(kind)
+        end, hours = days * DAY, 0.0
+        while self._now < end:
+            start, fullness = self._now, self._compute_fullness()
+            condition = self._node.settle(hours)
+            self._has_changed = False
+            while not self._has_changed:
+                self._run_next_event()
+            hours = min(self._now, end) - start
+            self._tally.add(condition, fullness, hours)
+        return self._tally
+
+    def _run_next_event(self) -> None:
+        self._now, _, action = heapq.heappop(self._events)
+        action()
+
+    def _after(self, hours: float, action: Callable[[], object]) -> None:
+        heapq.heappush(self._events, (self._now + hours, next(self._numbers), action))
+
+    def _after_about(self, mean_hours: float, action: Callable[[], object]) -> None:
+        self._after(self._chance.expovariate(1 / mean_hours), action)
+
+    def _compute_fullness(self, more: Size = NOTHING) -> float:
+        """Return the requested share of the CPUs or of the memory, whichever is larger."""
+        total = self._requested.plus(more)
+        return max(total.millis / self._allocatable.millis, total.mib / self._allocatable.mib)
+
+    def _schedule(self) -> None:
+        """Offer a pod from the rest of the cluster, if the node is emptier than usual at this time of the week."""
+        profile, is_filling = self._profile, self._now < 0
+        swing = _WEEKLY_SWING * math.sin(2 * math.pi * self._now / (7 * DAY))
+        if self._compute_fullness() < profile.fullness + swing:
+            weights = dict(profile.weights)
+            if is_filling:  # databases live longer, so more of them run than arrive
+                weights[Kind.DATABASE] *= 3
+            (kind,) = self._chance.choices(list(weights), list(weights.values()))
+            self._create(kind, most_fullness=profile.fullness + _MOST_OVERSHOOT)
+        self._after(0.01 if is_filling else 15 * MINUTE, self._schedule)
+
+    def _repeat_job(self, kind: Kind) -> None:
+        self._create(kind)
+        self._after(_JOB_PERIOD_HOURS[kind], partial(self._repeat_job, kind))
+
+    def _create(self, kind: Kind, sizes: Mapping[str, Size] | None = None, most_fullness: float = 1.0) -> None:
+        sizes = sizes or choose_sizes(kind, self._chance)
+        pod = Pod(f"{kind}-{next(self._numbers)}", kind, sizes, self._chance.uniform(0.6, 0.9))
+        if self._compute_fullness(pod.request) > most_fullness:
+            return  # the scheduler chooses another node
+        self._pods.append(pod)
+        self._requested = self._requested.plus(pod.request)
+        self._report(pod)
+        if kind in _MEAN_HOURS_TO_ROLLOUT:
+            self._after_about(_MEAN_HOURS_TO_ROLLOUT[kind] * self._profile.lifetime_factor, partial(self._roll, pod))
+        self._tally.arrived[kind] += 1
+        self._tally.waited[kind] += not pod.is_running
+
+    def _delete(self, pod: Pod) -> None:
+        self._pods.remove(pod)
+        self._requested = self._requested.minus(pod.request)
+        self._node.delete(pod)
+        self._follow_change()
+
+    def _roll(self, pod: Pod) -> None:
+        """Replace a pod. A Deployment's new pod starts before the old one ends, and often on another node."""
+        self._after(MINUTE, partial(self._delete, pod))
+        if pod.kind is Kind.DAEMON or self._chance.random() < 1 / 3:
+            delay = 2 * MINUTE if pod.kind in (Kind.DATABASE, Kind.DAEMON) else 0
+            self._after(delay, partial(self._create, pod.kind, pod.sizes))
+
+    def _resize(self, pod: Pod, first: Size) -> None:
+        if pod not in self._pods:
+            return
+        self._after_about(_MEAN_HOURS_TO_RESIZE[pod.kind], partial(self._resize, pod, first))
+        millis, mib = (int(amount * self._chance.lognormvariate(0, _RESIZE_SIGMA)) for amount in first)
+        size = Size(millis | 1, mib)  # never whole CPUs
+        if pod.kind is Kind.DATABASE:
+            size = Size(round(millis, -3), round(mib / GIB) * GIB)
+        pod.deferred = None if size == pod.sizes[APP] else size
+        self._accept_resize(pod)
+        self._report(pod)
+
+    def _accept_resize(self, pod: Pod) -> bool:
+        """Apply the pod's pending resize if the node's totals allow it, and return whether they do."""
+        if pod.deferred is None:
+            return False
+        growth = pod.deferred.minus(pod.sizes[APP])
+        if self._compute_fullness(growth) > 1:
+            return False
+        pod.sizes, pod.deferred = {**pod.sizes, APP: pod.deferred}, None
+        self._requested = self._requested.plus(growth)
+        self._tally.resizes += 1
+        return True
+
+    def _report(self, pod: Pod) -> None:
+        self._node.update(pod)
+        self._follow_change()
+
+    def _follow_change(self) -> None:
+        """Retry the deferred resizes and the waiting pods, as the kubelet does."""
+        self._has_changed = True
+        for pod in self._pods:
+            if self._accept_resize(pod):
+                self._report(pod)
+            elif not pod.is_running and self._node.may_start(pod):
+                self._start(pod)
+
+    def _start(self, pod: Pod) -> None:
+        pod.is_running = True
+        if pod.kind in _MEAN_JOB_HOURS:
+            self._after_about(_MEAN_JOB_HOURS[pod.kind], partial(self._delete, pod))
+        if pod.kind in _MEAN_HOURS_TO_RESIZE:
+            self._after_about(_MEAN_HOURS_TO_RESIZE[pod.kind], partial(self._resize, pod, pod.sizes[APP]))
+        self._report(pod)

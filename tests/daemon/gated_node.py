@@ -109,4 +109,5 @@ def gated_node(
 
 
 def until_connected(agent: Agent) -> None:
-    agent.until(lambda status: not any("NRI" in problem for problem in status["problems"]))
+    """A runtime that does not support `nri.required` is a problem, but is connected."""
+    agent.until(lambda status: all("NRI" not in each or "required plugins" in each for each in status["problems"]))

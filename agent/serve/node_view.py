@@ -24,6 +24,7 @@ from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
+from agent.policy.memorymanager.overflow import without_released_pods
 from agent.policy.memorymanager.shortage import Pool
 from agent.policy.memorymanager.widened import add_marks
 from agent.policy.node_fit import NodeCapacity
@@ -151,7 +152,7 @@ class NodeView(AgentRuntimeStatus):
     ) -> Occupancy:
         """Build the occupancy report for this snapshot of the node."""
         report = maker.report(
-            self.state,
+            without_released_pods(self.state),
             self.managers,
             self.capacity,
             now_seconds,

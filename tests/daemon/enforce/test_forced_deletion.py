@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from agent.daemon.publish.report import Reporter
+from agent.fleet.publish import StatusBuilder
 from agent.migration.running_node import list_running_pods
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.occupancy import NodeIdentity
+from agent.policy.reconcile.events import PodEvents
+from agent.serve.series import Counters
 from tests.daemon.enforce.test_narrowing import POD_SCOPE, STATIC, mems, run, size
 from tests.daemon.scripted_node import Node, iterate
 
@@ -63,6 +69,36 @@ def test_pages_of_a_deleted_pod_count_until_it_has_stopped(node):
         assert [record.pod.uid for record in list_running_pods(node.manager.state, {}, ())] == ["other", "new"]
         node.stop(old)
         assert (node.names(), mems(node, new, other)) == (["new", "other"], ["0", "1"])
+
+
+@pytest.mark.long
+def test_kubernetes_and_queues_do_not_hear_of_a_released_pod(node):
+    run(node, "old", app=5000)
+    run(node, "other", app=5000)
+    with node.agent(managers=STATIC, resync_seconds=3600):
+        node.pods["old"]["spec"]["containers"][0]["resources"] = size(9000)
+        iterate(node)
+        node.delete_by_force("old")
+        assert node.manager.state.pods["old"].degraded is not None
+        events = PodEvents(node.manager.state)
+        run(node, "new", app=5000)
+        iterate(node)
+        assert node.names() == ["new", "old.deleted-old", "other"]
+        publisher = node.daemon._outputs.publisher
+        reports = []
+        sink = SimpleNamespace(name="kubernetes", deliver=lambda report, observed_at: reports.append(report))
+        reporter = Reporter(NodeIdentity("n1"), (sink,), Counters(), status_builder=StatusBuilder(in_pod=False))
+        reporter.update(publisher.snapshots.read()[1], (), 0.0)
+        (report,) = reports
+        found = {
+            "report": sorted(report.pods),
+            "annotations": sorted(report.status.pods),
+            "events": [event.reason for event in events.update(node.manager.state)],
+            "is in PodResources": "old.deleted" in repr(publisher.answers),
+        }
+        assert "other" in repr(publisher.answers)
+        listed = ["new", "other"]
+        assert found == {"report": listed, "annotations": listed, "events": [], "is in PodResources": False}
 
 
 @pytest.mark.long

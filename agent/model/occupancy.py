@@ -95,11 +95,11 @@ class PodOccupancy:
     # unplaced, degraded: the message of that problem, or "" if the pod does not have it
     unplaced: str = ""
     degraded: str = ""
-    shortage: Shortage | None = None
     # gpu_hundredths, requested_gpu_hundredths: the effective and the desired GPUs, as KAI counts them
     gpu_hundredths: int = 0
     requested_gpu_hundredths: int = 0
     gpu_memory: GPUMemory | None = None  # GPUs requested by memory; not included in the two counts above
+    shortage: Shortage | None = None
     needs_mark: bool = False  # not encoded; see `PendingPod`
     # The remaining fields are only for the pod's annotations.
     devices: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA node -> resource -> local devices

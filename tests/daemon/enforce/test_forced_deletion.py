@@ -14,7 +14,7 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.occupancy import NodeIdentity
 from agent.policy.reconcile.events import PodEvents
 from agent.serve.series import Counters
-from tests.daemon.enforce.test_narrowing import POD_SCOPE, STATIC, mems, run, size
+from tests.daemon.enforce.memory_node import POD_SCOPE, STATIC, mems, run, size
 from tests.daemon.scripted_node import Node, iterate
 
 

@@ -10,31 +10,12 @@ from agent.fleet.publish import StatusBuilder
 from agent.model.derived import find_changed_keys
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.serve.node_view import NodeSnapshots
+from tests.daemon.enforce.memory_node import POD_SCOPE, STATIC, mems, run, size
 from tests.daemon.scripted_node import Node, iterate
-from tests.policy.nodes import machine, managers, pod
-from tests.support.pinned_memory import GIB, write_meminfo, write_usage
+from tests.policy.nodes import pod
+from tests.support.pinned_memory import write_meminfo, write_usage
 from tests.support.start_gate import gated, request
 from tests.support.state_managers import rules
-
-MACHINE = machine({0: "0-3", 1: "4-7"}, {node: {"memory": 8 * GIB} for node in (0, 1)})
-STATIC = managers(MACHINE, memory_policy="Static", topology_policy="single-numa-node")
-POD_SCOPE = managers(MACHINE, memory_policy="Static", topology_policy="single-numa-node", scope="pod")
-
-
-def size(mib: int, cpu: str = "1"):
-    return {kind: {"cpu": cpu, "memory": f"{mib}Mi"} for kind in ("requests", "limits")}
-
-
-def run(node, name: str, **mib: int):
-    """Run a pod with containers of these sizes, and return their cgroups."""
-    groups = node.run_pod(name, **dict.fromkeys(mib, "1"))
-    for container in node.pods[name]["spec"]["containers"]:
-        container["resources"] = size(mib[container["name"]])
-    return [node.kernel.root / group for group in groups]
-
-
-def mems(node, *groups) -> list[str]:
-    return [node.kernel.read(group / "cpuset.mems") for group in groups]
 
 
 @pytest.fixture

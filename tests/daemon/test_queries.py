@@ -89,7 +89,7 @@ STEPS = {
     "status": lambda daemon: (daemon._status, "list_problems"),
     "machine": lambda daemon: (daemon._desired, "poll_machine"),
     "periodic checks": lambda daemon: (daemon._status, "check_storage"),
-    "iteration": lambda daemon: (daemon._starts, "respond_to_start_requests"),
+    "iteration": lambda daemon: (type(daemon._outputs.service), "notify_watchdog"),
 }
 
 

@@ -101,6 +101,15 @@ def test_release_uses_the_quota_in_the_spec_if_the_saved_state_is_older(node):
     assert (node.quota("db/app"), node.quota("db")) == ("300000", "330000")
 
 
+@pytest.mark.long
+def test_cpu_that_moved_between_containers_does_not_raise_the_pods_quota(node):
+    node.add(pod("db", cpu="1", side="2"), app=("1", "0"), side=("2-3", "0"))
+    node.resize("db/side", 1000)
+    node.resize("db/app", 2000)
+    node.release()
+    assert [node.quota(each) for each in ("db/app", "db/side", "db")] == ["200000", "100000", "300000"]
+
+
 @pytest.mark.parametrize("way", ["release", "no runtime", "lost state", "rollback"])
 @pytest.mark.long
 def test_lowered_quota_of_a_shared_container_is_raised(node, way):

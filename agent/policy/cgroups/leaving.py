@@ -123,9 +123,9 @@ def decide_released_settings(
     containers = {key: seen for key, seen in observed.items() if isinstance(key, ContainerCgroup)}
     growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their saved limits
     for key in containers:
-        saved_us = saved.quota_of(key) or NO_LIMIT
-        if saved_us != NO_LIMIT and not key.inner:
-            growth_us[key.pod] += max(spec_quotas.get(key.instance, NO_LIMIT) - saved_us, 0)
+        saved_us, spec_us = saved.quota_of(key) or NO_LIMIT, spec_quotas.get(key.instance, NO_LIMIT)
+        if NO_LIMIT not in (saved_us, spec_us) and not key.inner:
+            growth_us[key.pod] += spec_us - saved_us
 
     settings: dict[CgroupKey, Settings] = {}
     for pod, seen in observed.items():
@@ -149,7 +149,7 @@ def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, growt
         return seen.quota_us
     if saved_us == NO_LIMIT or pod_limit_millis(saved.pods[key.pod]):
         return saved_us
-    return saved_us + growth_us
+    return saved_us + max(growth_us, 0)  # an init container can keep the limit from falling
 
 
 def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Observed, spec_us: int) -> int | None:

@@ -84,6 +84,7 @@ class StoredPod:
     spec: Sizes
     status: Status
     generation: int = 1
+    is_deleted: bool = False
 
     def encode(self) -> dict[str, Any]:
         def quantities(size: Size) -> dict[str, str]:
@@ -109,6 +110,8 @@ class StoredPod:
             condition = {"type": "PodResizePending", "status": "True", "reason": self.status.pending}
             status["conditions"] = [{**condition, "observedGeneration": self.status.about}]
         metadata = {"uid": self.name, "name": self.name, "namespace": "prod", "generation": self.generation}
+        if self.is_deleted:
+            metadata["deletionTimestamp"] = "2026-01-01T00:00:00Z"
         return {"metadata": {**metadata, "annotations": {"pod-group-name": self.name}}, "spec": spec, "status": status}
 
 

@@ -143,6 +143,46 @@ def test_resize_after_an_infeasible_one_stays_reserved_while_the_node_is_away(ev
     assert not has_room_for_pair(cluster)
 
 
+def find_lasting_cpus(cluster: ResizedCluster) -> int:
+    """Return the CPUs that are still reserved after the timeout, while `single` gets events and its node is away."""
+    for _ in range(5):
+        cluster.events.append(cluster.pods["single"])
+        cluster.watch()
+        cluster.now += LedgerOptions().ttl_seconds / 4
+    return sum(each.held.cpu_millis for each in cluster.accountant.ledger.reservations.values()) // 1000
+
+
+def test_other_changes_of_a_pod_do_not_extend_its_reverted_growth() -> None:
+    cluster = ResizedCluster("1.37")
+    for cpus in (6, 2):
+        assert cluster.resize("single", main=(cpus, 2)).allowed
+        cluster.watch()
+    assert not has_room_for_pair(cluster)
+    assert find_lasting_cpus(cluster) == 0
+
+
+@pytest.mark.parametrize(("cpus", "lasting"), [(5, 3), (3, 1), (2, 0)])
+def test_only_the_stored_spec_stays_reserved_while_the_node_is_away(cpus: int, lasting: int) -> None:
+    cluster = with_infeasible_resize()
+    assert cluster.resize("single", main=(6, 2)).allowed
+    assert cluster.resize("single", main=(cpus, 2)).allowed
+    assert find_lasting_cpus(cluster) == lasting
+
+
+@pytest.mark.parametrize("event", ["resize", "lost ledger"])
+def test_nothing_stays_reserved_for_a_deleted_pod_on_a_dead_node(event: str) -> None:
+    cluster = with_infeasible_resize()
+    if event == "resize":
+        assert cluster.resize("single", main=(5, 2)).allowed
+    pod = cluster.pods["single"]
+    cluster.put(replace(pod, generation=pod.generation + 1, is_deleted=True))
+    cluster.watch()
+    if event == "lost ledger":
+        cluster.accountant.rebuild_ledger(cluster.now)
+        assert not cluster.accountant.ledger.reservations
+    assert find_lasting_cpus(cluster) == 0
+
+
 def test_inherited_condition_without_a_generation_does_not_end_a_reservation() -> None:
     cluster = with_infeasible_resize()
     pod = cluster.pods["single"]

@@ -97,19 +97,29 @@ class LedgerWatch:
         found = {}
         for uid, earlier in earlier_charges.items():
             charge = self._observed.charges.get(uid)
-            if charge is not None and awaits_node(self._observed.pods[uid]):
-                sizes = earlier.allocated.cpu_memory(), charge.allocated.cpu_memory()
-                found[uid] = self._build_reservation(uid, *sizes, now + self._limits.ttl_seconds)
+            if charge is None or not awaits_node(self._observed.pods[uid]):
+                continue
+            sizes = earlier.allocated.cpu_memory(), charge.allocated.cpu_memory()
+            fall = self._build_reservation(uid, *sizes, now + self._limits.ttl_seconds)
+            # Any other change of the pod updates the generation of its reservation, but does not extend it.
+            found[uid] = replace(fall, expires=now) if fall.held == NOTHING else fall
         self.ledger = rebuild(self.ledger, found)
 
     def _build_reservation(self, uid: str, target: CPUMemory, seen: CPUMemory, expires: float) -> Reservation:
         charge, generation = self._observed.charges[uid], self._observed.pods[uid].generation
         return Reservation(charge.pod, charge.queue, charge.preemptible, target, seen, expires, generation)
 
-    def _has_uncharged_spec(self, uid: str) -> bool:
-        """Return whether the Infeasible condition of an earlier resize keeps a watched pod's spec out of its charge."""
+    def _find_uncharged_spec(self, uid: str) -> CPUMemory | None:
+        """Return a watched pod's requests if the Infeasible condition of an earlier resize keeps them out of its charge.
+
+        A deletion also raises the generation, and a dead node never answers it. No node resizes such a pod.
+        """
         pod = self._observed.pods.get(uid)
-        return self._accounting.watched and pod is not None and resize_infeasible(pod) and awaits_node(pod)
+        if not self._accounting.watched or pod is None or pod.terminating:
+            return None
+        if not resize_infeasible(pod) or not awaits_node(pod):
+            return None
+        return CPUMemory.of(pod_requests(pod, SizingOptions()))
 
     def settle(self, uids: Iterable[str]) -> None:
         """Release the reservations of pods that were deleted, or whose queue now counts their new size."""
@@ -169,15 +179,20 @@ class LedgerWatch:
             self.ledger = end_unstored(self.ledger, generations, pods_seen, self._limits)
 
     def _renew_uncharged_specs(self, now: float) -> None:
-        """Extend the reservations that alone account for a stored spec. The node applies that spec however late it is."""
+        """Extend the reservations that alone account for a stored spec. The node applies that spec however late it is.
+
+        Growth that was reverted or never stored is not extended.
+        """
         if self._limits is None:
             return
         ttl = self._limits.ttl_seconds
-        renewed = {
-            uid: replace(each, expires=now + ttl)
-            for uid, each in self.ledger.reservations.items()
-            if each.expires - now < ttl / 2 and self._has_uncharged_spec(uid)
-        }
+        renewed = {}
+        for uid, each in self.ledger.reservations.items():
+            if each.expires - now >= ttl / 2 or (spec := self._find_uncharged_spec(uid)) is None:
+                continue
+            needed = replace(each, target=CPUMemory(*map(min, each.target, spec)), expires=now + ttl)
+            if needed.held != NOTHING:
+                renewed[uid] = needed
         if renewed:
             self.ledger = self.ledger.changed(renewed)
 
@@ -217,8 +232,8 @@ class LedgerWatch:
             requested, charged = self._observed.charges.get(uid), self._accounting.charge_of(uid)
             if requested is None:
                 continue
-            if self._has_uncharged_spec(uid):
-                target = CPUMemory.of(pod_requests(self._observed.pods[uid], SizingOptions()))
+            if (spec := self._find_uncharged_spec(uid)) is not None:
+                target = spec
             elif self._accounting.watched or requested == charged:  # other watched pods are charged in full
                 continue
             else:

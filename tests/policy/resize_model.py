@@ -243,7 +243,9 @@ class Model:
                             each.size for each in grants.memory.entries[name][container.name]
                         )
                 assert missing == lacking, name
-            elif name in grants.cpu.pod_entries:
+            elif (
+                name in grants.cpu.pod_entries and self.source == "kubelet"
+            ):  # a manifest's waiting size is not granted
                 assert missing["cpu"] >= self.lacks(name)[0], name
 
     def check_reservations_are_bounded(self) -> None:

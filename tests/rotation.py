@@ -25,7 +25,7 @@ from tests.systemd.cache import REPOSITORY, cache_directory
 
 VARIABLE = "PINFOLD_ROTATION"
 BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
-GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8", "9")
+GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8", "9", "10")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
 LIMIT_MINUTES = 55  # for a full run on two cores of a 2 GHz Xeon without KVM
 
@@ -33,7 +33,7 @@ LIMIT_MINUTES = 55  # for a full run on two cores of a 2 GHz Xeon without KVM
 CLUSTER_MINUTES = 22  # until the stage `cluster` ends, which follows `root`
 VM_MINUTES = 21  # until the stage `vm:kubelet` ends, which follows `lint`
 TEST_MINUTES = 32  # the stages `test`, `wheel` and `slow`, one after another
-TOOLS_MINUTES = 4  # the stage `tools`
+TOOLS_MINUTES = 9  # the stage `tools`
 
 
 class RotationError(Exception):

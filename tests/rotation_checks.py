@@ -53,27 +53,6 @@ CHECKS = {
     "device-upgrade": Check(
         "1", 14, "cluster", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py"), runs_on_oldest=False
     ),
-    "manifests": Check(
-        "1",
-        3,
-        "cluster",
-        (
-            *CLEANUP,
-            "examples/kubernetes/daemonset.yaml",
-            "examples/kubernetes/kustomization.yaml",
-            "examples/kubernetes/rbac.yaml",
-        ),
-    ),
-    "unpinned-restart": Check(
-        "1",
-        3,
-        "cluster",
-        (
-            "agent/daemon/enforce/late_starts.py",
-            "agent/policy/reconcile/late_starts.py",
-            "tests/e2e/test_agent_down.py",
-        ),
-    ),
     "image": Check(
         "2",
         2,
@@ -184,9 +163,6 @@ CHECKS = {
             "tests/e2e/test_dedicated_pools.py",
         ),
     ),
-    "kubectl-plugin": Check(
-        "5", 2, "cluster", ("agent/kube/reports.py", "agent/kubectl/", "tests/e2e/test_kubectl_plugin.py")
-    ),
     "migration": Check(
         "5",
         5,
@@ -197,21 +173,6 @@ CHECKS = {
             "docs/guides/migration.md",
             "tests/e2e/test_migration.py",
             "tests/e2e/test_readmission.py",
-        ),
-    ),
-    "queues": Check(
-        "5",
-        4,
-        "cluster",
-        (
-            "agent/accountant/forwarding.py",
-            "agent/accountant/lease.py",
-            "agent/accountant/replica.py",
-            "agent/queues/accounting/election.py",
-            "agent/queues/accounting/resize_check.py",
-            "charts/pinfold/templates/queues-webhook.yaml",
-            "examples/kubernetes/queues.yaml",
-            "tests/e2e/test_queues.py",
         ),
     ),
     "reboots": Check(
@@ -273,19 +234,6 @@ CHECKS = {
             "tests/e2e/device_twins.py",
         ),
         runs_on_oldest=False,
-    ),
-    "ipv6": Check(
-        "6",
-        2,
-        "cluster",
-        (
-            "agent/kube/client.py",
-            "agent/serve/connections.py",
-            "agent/serve/http.py",
-            "charts/pinfold/templates/_accountant.tpl",
-            "charts/pinfold/templates/queues",
-            "tests/e2e/test_chart_accountant.py",
-        ),
     ),
     "vm:isolcpus": Check(
         "7",
@@ -367,19 +315,6 @@ CHECKS = {
     "chart-partition": Check(
         "9", 6, "cluster", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")
     ),
-    "chart-policies": Check(
-        "9",
-        6,
-        "cluster",
-        (
-            *CLEANUP,
-            "charts/pinfold/templates/_admission.tpl",
-            "charts/pinfold/templates/admission.yaml",
-            "tests/chart/namespace_policies.py",
-            "tests/e2e/test_chart.py",
-            "tests/e2e/test_dedicated_pools.py",
-        ),
-    ),
     "overload": Check(
         "9",
         2,
@@ -400,5 +335,70 @@ CHECKS = {
     "root-benchmarks": Check("9", 2, "root", ("benchmarks/", "tests/benchmarks/")),
     "stalled-watch": Check(
         "9", 3, "cluster", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
+    ),
+    "chart-policies": Check(
+        "10",
+        6,
+        "cluster",
+        (
+            *CLEANUP,
+            "charts/pinfold/templates/_admission.tpl",
+            "charts/pinfold/templates/admission.yaml",
+            "tests/chart/namespace_policies.py",
+            "tests/e2e/test_chart.py",
+            "tests/e2e/test_dedicated_pools.py",
+        ),
+    ),
+    "ipv6": Check(
+        "10",
+        2,
+        "cluster",
+        (
+            "agent/kube/client.py",
+            "agent/serve/connections.py",
+            "agent/serve/http.py",
+            "charts/pinfold/templates/_accountant.tpl",
+            "charts/pinfold/templates/queues",
+            "tests/e2e/test_chart_accountant.py",
+        ),
+    ),
+    "kubectl-plugin": Check(
+        "10", 2, "cluster", ("agent/kube/reports.py", "agent/kubectl/", "tests/e2e/test_kubectl_plugin.py")
+    ),
+    "manifests": Check(
+        "10",
+        3,
+        "cluster",
+        (
+            *CLEANUP,
+            "examples/kubernetes/daemonset.yaml",
+            "examples/kubernetes/kustomization.yaml",
+            "examples/kubernetes/rbac.yaml",
+        ),
+    ),
+    "queues": Check(
+        "10",
+        4,
+        "cluster",
+        (
+            "agent/accountant/forwarding.py",
+            "agent/accountant/lease.py",
+            "agent/accountant/replica.py",
+            "agent/queues/accounting/election.py",
+            "agent/queues/accounting/resize_check.py",
+            "charts/pinfold/templates/queues-webhook.yaml",
+            "examples/kubernetes/queues.yaml",
+            "tests/e2e/test_queues.py",
+        ),
+    ),
+    "unpinned-restart": Check(
+        "10",
+        3,
+        "cluster",
+        (
+            "agent/daemon/enforce/late_starts.py",
+            "agent/policy/reconcile/late_starts.py",
+            "tests/e2e/test_agent_down.py",
+        ),
     ),
 }

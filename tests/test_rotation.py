@@ -122,7 +122,7 @@ def test_machines_without_a_record_also_take_turns(checkout, turn):
         groups.append(checkout.select(**environment)[0])
         if turn == "commit":
             checkout.commit("README.md")
-    assert sorted(groups) == list(GROUPS)
+    assert sorted(groups, key=int) == list(GROUPS)
 
 
 def test_group_stays_due_until_it_has_passed(checkout):
@@ -215,7 +215,7 @@ def test_every_check_can_run_on_the_platform_of_its_group_and_is_in_the_estimate
     [
         pytest.param("real-pages", "chart vm:kubelet", "real-pages,vm:kubelet", id="beside a virtual machine"),
         pytest.param("devices", "real-pages chart", "devices,chart", id="beside the cluster"),
-        pytest.param("none", "devices device-upgrade release", "none,devices,device-upgrade", id="most urgent first"),
+        pytest.param("none", "devices release chart", "none,devices,release", id="most urgent first"),
         pytest.param("1,2", "ipv6", "1,2", id="none beyond a long selection"),
     ],
 )
@@ -275,7 +275,7 @@ def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
 
 def test_misspelled_group_is_rejected():
     with pytest.raises(
-        RotationError, match="no such group or check: 0; choose from: 1, 2, 3, 4, 5, 6, 7, 8, 9, all, none, "
+        RotationError, match="no such group or check: 0; choose from: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, all, none, "
     ):
         parse("1,0")
 

@@ -232,7 +232,9 @@ class Model:
             assert bool(record.degraded or record.unplaced) or name not in shortages
             if record.unplaced is not None:
                 assert name in shortages
-            elif self.shapes[name] in ("one", "two") and self.source == "kubelet":
+            elif self.source != "kubelet":  # a manifest's waiting size is not granted
+                assert name not in shortages, name
+            elif self.shapes[name] in ("one", "two"):
                 lacking = {"cpu": 0, "memory": 0}
                 for container in self.pods[name].containers:
                     cpus, size = (container.resources.requests[resource].number for resource in lacking)
@@ -243,9 +245,7 @@ class Model:
                             each.size for each in grants.memory.entries[name][container.name]
                         )
                 assert missing == lacking, name
-            elif (
-                name in grants.cpu.pod_entries and self.source == "kubelet"
-            ):  # a manifest's waiting size is not granted
+            elif name in grants.cpu.pod_entries:
                 assert missing["cpu"] >= self.lacks(name)[0], name
 
     def check_reservations_are_bounded(self) -> None:

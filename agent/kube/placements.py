@@ -52,9 +52,8 @@ class Annotation:
     # Whether it stands in for KAI-Scheduler's exporter. Like that program, pinfold then annotates mirror pods too. While
     # pinfold does not pin, the exporter's values are the true ones.
     is_for_kai: bool = False
-    is_delayed: bool = (
-        False  # whether it is added only after `WriterOptions.delay_seconds`; changes and removals never wait
-    )
+    # Whether it is added only after `WriterOptions.delay_seconds`. Changes and removals never wait.
+    is_delayed: bool = False
 
 
 def _shortage_reason(report: Occupancy, uid: str) -> Values:

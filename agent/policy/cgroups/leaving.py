@@ -160,9 +160,8 @@ def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Obs
         return None
     if current_us == NO_LIMIT:
         return None if saved_us is None else max(saved_us, spec_us)
-    if (
-        not key.container
-    ):  # only the runtime knows which container this is, so it gets the highest limit that it can have
+    if not key.container:
+        # Only the runtime knows which container this is, so it gets the highest limit that it can have.
         limits = [saved.quota_of(ContainerCgroup(key.pod, name)) or NO_LIMIT for name in sharers]
         return max(current_us, *limits) if limits and current_us not in limits else None
     if saved_us is None:

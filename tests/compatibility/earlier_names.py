@@ -30,6 +30,7 @@ RELEASES = {
     "d89a9b0f": "0.5.0",
     "32841cff": "0.6.0",
     "676f84b0": "0.7.0",
+    "10838a5a": "0.8.0",
 }
 WITH_AGENT_NAMES = ("559022d", "cebf10e", "8a4be03")  # later releases add public names only to `pinfold`
 PUBLIC = (

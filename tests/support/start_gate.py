@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,7 @@ from agent.daemon.decide.state import StateManager
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.gate import StartGate
+from agent.daemon.enforce.progress import Progress
 from agent.daemon.enforce.specs import GateOptions
 from agent.daemon.enforce.start_waits import LoopAccess
 from agent.daemon.enforce.starts import StartRequest
@@ -37,6 +39,16 @@ from tests.support.state_managers import started
 from tests.support.waiting import wait_until
 
 ID = "c" * 64
+
+
+class WatchedProgress(Progress):
+    """The real progress, recording that the gate has had to wait for the loop."""
+
+    was_awaited = False
+
+    def wait_for(self, is_done: Callable[[], bool], due: float) -> bool:
+        self.was_awaited |= not is_done()
+        return super().wait_for(is_done, due)
 
 
 @dataclass(kw_only=True)
@@ -113,6 +125,7 @@ class Node:
         groups = KubeletCgroups(hierarchy, query_runtime=self.list_containers if has_cri else None)
         enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
         self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups, root=folder)
+        self.cgroups.progress = self.progress = WatchedProgress()
         self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
         self.requests: list[StartRequest] = []
         self.woken, self.events = 0, []
@@ -147,6 +160,18 @@ class Node:
         self.kubelet.free.clear()
         self.inbox.notify()
         wait_until(self.kubelet.blocked.is_set)
+
+    def begin_start(self, thread: Executor, start: nri.StartContainerRequest, look: Callable[[], object]) -> Future:
+        """Return once the container has started or waits for the loop. The result is what `look` sees at its start."""
+
+        def start_and_look() -> object:
+            self.runtime.call("StartContainer", start)
+            return look()
+
+        self.progress.was_awaited = False
+        seen = thread.submit(start_and_look)
+        wait_until(lambda: seen.done() or self.progress.was_awaited)
+        return seen
 
     def list_pod(self, listed, **fields) -> None:
         """Add or replace a pod, and wait for the decision."""

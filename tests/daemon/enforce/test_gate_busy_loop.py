@@ -118,12 +118,27 @@ def test_creation_waits_only_for_the_save_and_the_start_for_the_neighbors(tmp_pa
         with stalled_pass(node, [*node.kubelet.pods, pod("new", cpu="2")]):
             assert created.result().status.code == 0
             node.create_cgroup("new")
-            seen = runtime.submit(
-                lambda: (node.runtime.call("StartContainer", request("new", 2)), cpus_of(node, neighbor))
-            )
-            with pytest.raises(TimeoutError):
-                seen.result(0.05)
-        assert (seen.result()[1], LATE_NEIGHBORS in caplog.text) == ("0,4-7", False)
+            seen = node.begin_start(runtime, request("new", 2), lambda: cpus_of(node, neighbor))
+        assert (seen.result(), LATE_NEIGHBORS in caplog.text) == ("0,4-7", False)
+
+
+def test_grown_container_restarts_only_after_its_neighbors_have_left_the_new_cpus(tmp_path):
+    with gated(tmp_path, wait=3600) as node, ThreadPoolExecutor() as runtime:
+        neighbor = start_neighbor(node)
+        with stalled_pass(node, [pod("db", cpu="3"), pod("small", cpu="500m")]):
+            group = node.create_cgroup("db")
+            assert cpus_of(node, neighbor) == "0,2-7"
+            seen = node.begin_start(runtime, request("db", 3), lambda: (cpus_of(node, group), cpus_of(node, neighbor)))
+        assert seen.result() == ("1-3", "0,4-7")
+
+
+def test_exclusive_cpus_are_added_to_a_pods_cgroup_that_the_loop_has_not_written(tmp_path):
+    with gated(tmp_path, wait=0.01) as node:
+        node.block_loop()
+        group = node.create_cgroup("db")
+        node.kernel.write(group.parent / "cpuset.cpus", "0,2-7")
+        node.runtime.call("StartContainer", request("db"))
+        assert (cpus_of(node, group), cpus_of(node, group.parent), node.started()) == ("1", "0-7", {"pinned": 1})
 
 
 @pytest.mark.parametrize("linux", [(5, 10), (6, 1)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -151,8 +152,11 @@ class TestUnplacedPod:
     def test_its_neighbors_are_widened_before_it_starts(self, node):
         node.create_cgroup("new", instance="d" * 64)
         assert mems(node, self.db) == ["0"]
-        node.runtime.call("StartContainer", request("new", instance="d" * 64))
-        assert mems(node, self.db) == ["0-1"]
+        node.block_loop()
+        with ThreadPoolExecutor() as runtime:
+            seen = node.begin_start(runtime, request("new", instance="d" * 64), lambda: mems(node, self.db))
+            node.kubelet.free.set()
+        assert seen.result() == ["0-1"]
 
     def test_next_arrival_does_not_rebuild_the_reports_of_its_widened_neighbors(self, node):
         maker, builder = OccupancyMaker(NodeIdentity("node")), StatusBuilder(in_pod=False)

@@ -141,6 +141,19 @@ def test_late_downsize_report_preserves_reservation_of_newer_upsize(reports: boo
     assert ask(found, stored("y", 2, 1), 8) is ResizeReason.FITS
 
 
+def test_report_from_before_a_downsize_does_not_complete_the_next_upsize() -> None:
+    def list_pods(x: Pod, now: float) -> None:
+        found.take_objects(objects(pods=(x, stored("y", 2, 1))), now)
+
+    found = accountant(ledger=True)  # without a watch of the pods, their nodes' reports count
+    list_pods(stored("x", 2, 2), 0)
+    found.take_report(full("n0", 1, x=reported(8, "x"), y=reported(2, "y")), 0)  # predates the downsize
+    assert ask(found, stored("x", 2, 2), 8) is ResizeReason.FITS
+    list_pods(stored("x", 8, 3, actual=2), 2)
+    found.take_report(full("n0", 2, x=reported(2, "x"), y=reported(2, "y")), 3)
+    assert ask(found, stored("y", 2, 1), 3, now=3) is ResizeReason.REJECTED
+
+
 def test_resize_check_prefers_node_report_to_outdated_pod_status() -> None:
     found = accountant(ledger=True, taken=replace(objects(), pods=(stored("x", 2, 1), stored("y", 2, 1))))
     found.take_report(full("n0", 2, x=reported(1, "x"), y=reported(2, "y")), 1)

@@ -92,7 +92,6 @@ def test_release_keeps_the_quotas_of_a_resize_without_the_agent(node, millis, ha
     assert [int(node.quota(each)) // 100 for each in ("db/app", "db/side", "db")] == [millis, 300, millis + 300]
 
 
-@pytest.mark.long
 def test_release_uses_the_quota_in_the_spec_if_the_saved_state_is_older(node):
     node.add(pod("db", cpu="1", side="300m"), app=("1", "0"))
     node.resize("db/app", 3000)

@@ -107,7 +107,6 @@ def test_resized_pod_is_loaded_before_new_pods(node):
         assert list_misplaced(node) == []
 
 
-@pytest.mark.long(light=True)
 def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):
     with node.running():
         pin_pod(node)

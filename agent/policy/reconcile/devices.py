@@ -344,7 +344,6 @@ def _diagnose(
 ) -> _Diagnosis:
     remote, others = [], []
     has_memory_cause = False
-    was_resized = pod.uid in pods and pods[pod.uid].resize.generation > 1
     for name, held in sorted(devices.containers.items()):
         cpus = _exclusive_cpus(grants, pod.uid, name)
         memory = _pinned_memory(grants, pod.uid, name)
@@ -354,7 +353,7 @@ def _diagnose(
             compared = Grants(grants.cpu)  # so that the memory is described only once
             has_memory_cause = True
         own = PodDevices({name: held}, devices.allocatable)
-        if text := describe_misalignment(managers, compared, pod.uid, own, was_resized=was_resized):
+        if text := describe_misalignment(managers, compared, pod.uid, own):
             cause = explain_remote_devices(managers, pod, cpus, held)
             if describe_misalignment(managers, Grants(grants.cpu), pod.uid, own):
                 cause = cause or explain_competition(managers, grants, pod, devices, name)
@@ -367,19 +366,12 @@ def _diagnose(
     return _Diagnosis("; ".join(filter(None, (advised, *others))), has_memory_cause)
 
 
-def describe_misalignment(
-    managers: Managers, grants: Grants, uid: str, devices: PodDevices, *, was_resized: bool = False
-) -> str:
-    """Describe the devices of a pod's containers that are on other NUMA nodes than their allocation; "" if there are none.
-
-    was_resized: the memory may then have more NUMA nodes than the CPUs, because it follows an increase but no decrease.
-    """
+def describe_misalignment(managers: Managers, grants: Grants, uid: str, devices: PodDevices) -> str:
+    """Describe the devices of a pod's containers that are on other NUMA nodes than their allocation; "" if there are none."""
     return "; ".join(
         text
         for name, held in (sorted(devices.containers.items()) if managers.aligned else ())
-        for text in _describe_misaligned_devices(
-            managers, grants, uid, name, held, devices.allocatable, was_resized=was_resized
-        )
+        for text in _describe_misaligned_devices(managers, grants, uid, name, held, devices.allocatable)
     )
 
 
@@ -390,8 +382,6 @@ def _describe_misaligned_devices(
     container: str,
     device_nodes: DeviceNodes,
     allocatable: DeviceNodes,
-    *,
-    was_resized: bool,
 ) -> Iterator[str]:
     machine = managers.machine
     what, nodes = _allocated_numa_nodes(machine, grants, uid, container)
@@ -402,7 +392,6 @@ def _describe_misaligned_devices(
     is_split = _has_needless_remote_cpus(managers, cpus, device_nodes) or (
         nodes.bit_count() > 1 and _is_needlessly_spread(managers, grants, cpus, memory, device_nodes, allocatable)
     )
-    may_be_wide = was_resized and not nodes & machine.nodes_with_memory & ~nodes_of(memory)
     for resource, masks in sorted(device_nodes.items()):
         counts = count_by_nodes(masks).items()
         far = CountedDevices(
@@ -413,11 +402,7 @@ def _describe_misaligned_devices(
                 f"container {container} has {describe_devices(resource, far)}, "
                 f"but is allocated {what} on NUMA node {format_list(nodes)}"
             )
-        elif (
-            is_driver_name(resource)
-            and not may_be_wide
-            and _has_needless_remote_memory(managers, grants, uid, container, device_nodes)
-        ):
+        elif is_driver_name(resource) and _has_needless_remote_memory(managers, grants, uid, container, device_nodes):
             yield (
                 f"container {container} has {describe_devices(resource, masks)}, "
                 f"but is allocated memory on NUMA node {format_list(nodes_of(memory))}"

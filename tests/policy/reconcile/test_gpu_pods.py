@@ -174,13 +174,15 @@ def test_memory_follows_the_cpus_to_a_numa_node_without_gpus(sizes, others):
 
 @pytest.mark.parametrize("driver", ["dra.net", "gpu.nvidia.com"])
 @pytest.mark.parametrize("sizes", [[20, 40, 20], [40, 20], [20, 40, "500m"]])
-def test_memory_that_stays_on_a_numa_node_after_a_decrease_causes_no_mark(driver, sizes):
+def test_memory_that_stays_on_a_numa_node_after_a_decrease_is_marked(driver, sizes):
     server = Server(EIGHT_NODES, claims=True, memory_policy="Static")
     server.devices.claims["a"] = PodClaims((ClaimedDevice(driver, "0", 3, ("app",)),))
-    for cpus in sizes:
+    for cpus in sizes[:-1]:
         server.put("a", cpus)
         assert server.mark("a") == ""
+    server.put("a", sizes[-1])
     assert server.memory_nodes("a") > {3}
+    assert "on NUMA node 3, but is allocated memory on NUMA node" in server.mark("a")
 
 
 def test_resized_pod_stays_marked_if_its_memory_lacks_the_numa_node_of_its_claim():

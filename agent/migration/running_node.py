@@ -29,7 +29,6 @@ from agent.model.quantity import Quantity
 from agent.model.state import PodPhase, PodRecord, State
 from agent.model.versions import parse_minor_version
 from agent.node.state.direct_access import read_state_file
-from agent.policy.memorymanager.overflow import is_released_early
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.setup.kubelet.devices import kubelet_topology
 
@@ -80,8 +79,7 @@ def list_running_pods(state: State, allocated: Mapping[str, PodAllocation], aliv
     for uid, record in state.pods.items():
         has_lost_cgroup = has_kubelet and alive and uid not in alive and record.phase is not PodPhase.ADMITTED
         has_ended = record.phase is PodPhase.TERMINAL or has_lost_cgroup
-        is_deleted = is_released_early(state.grants.memory, record)
-        if not (has_ended or is_deleted) and admitted_by_kubelet(record.source) == has_kubelet:
+        if not (has_ended or record.is_force_deleted) and admitted_by_kubelet(record.source) == has_kubelet:
             pods.append(replace(record, pod=with_allocated_resources(record.pod, allocated.get(uid))))
     for uid in sorted({*state.grants.cpu.entries, *alive} - state.pods.keys()):
         if uid in allocated:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import chain
 from typing import Self
 
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
+from agent.model.derived import without_keys
 from agent.model.pod import Pod
 
 
@@ -196,7 +197,8 @@ class Resize:
     # the pod with the largest resources that may be applied; None if equal to the allocated ones
     actual: Pod | None = None
     error: str = ""  # why applying the resize fails
-    generation: int = 1  # the spec generation, counted like an API server: 1 at admission, incremented by each edit
+    # the spec generation for Events, counted like an API server: 1 at admission, and one more for each request
+    generation: int = 1
     shortfall: tuple[Shortfall, ...] = ()
 
 
@@ -282,20 +284,27 @@ class FirstGrant:
 
 @dataclass(frozen=True, slots=True)
 class PodRecord:
-    """The state that the agent persists for one admitted pod."""
+    """The state that the agent persists for one admitted pod. The functions named here are in `agent.policy.reconcile`."""
 
-    pod: Pod  # with its allocated resources
+    # with its allocated resources; only an accepted resize changes them, and no request that waits or is infeasible
+    pod: Pod
+    # follows the pod's source (`follow_known`); a container's start also ends ADMITTED (`start_container`)
     phase: PodPhase = PodPhase.ADMITTED
-    admitted_seconds: float = 0.0  # Unix time of the first admission
-    source: str = ""  # the name of the pod source that reports when the pod is deleted
+    admitted_seconds: float = 0.0  # Unix time of the first admission; never changes
+    source: str = ""  # the pod source that reports when the pod is deleted; another takes over if it is unreachable
     fingerprint: str = ""  # the manifest's hash, excluding cpu and memory; "" for other sources
-    first: FirstGrant = field(default_factory=FirstGrant)
-    resize: Resize = field(default_factory=Resize)
+    first: FirstGrant = field(default_factory=FirstGrant)  # set with each new allocation; a loss narrows it
+    resize: Resize = field(default_factory=Resize)  # a copy of the kubelet's status, or `try_resizes` decides it
     # container name -> stored topology hint; the key "" has the pod's hint in pod scope
     affinities: Mapping[str, Affinity] = field(default_factory=dict)
     unplaced: PodProblem | None = None  # set if it requested an exclusive allocation but runs in the shared pool
     degraded: PodProblem | None = None  # set if its allocation is not what it should be (`agent.policy.marks`)
-    obligations: frozenset[Obligation] = frozenset()
+    obligations: frozenset[Obligation] = frozenset()  # `agent.policy.marks` removes those that are met
+    # The sizes in `pod` have changed since its admission. Only `Reconciliation.put` sets this, and nothing clears it.
+    was_resized: bool = False
+    # It was deleted by force and still runs, but another pod has needed its allocation or its name. It then has no allocation,
+    # is TERMINATING, and has a name that no API server knows. Only `decide` sets this, and nothing clears it.
+    is_force_deleted: bool = False
 
     @property
     def degraded_reason(self) -> str:
@@ -345,6 +354,11 @@ class State:
     def stamp(self) -> tuple[Epoch, int]:
         """The state's version, as an (epoch, generation) pair. The version never decreases."""
         return self.epoch, self.generation
+
+    def without_deleted_pods(self) -> State:
+        """Return the state for other programs. They do not know a force-deleted pod's name, and no queue pays for it."""
+        deleted = [uid for uid, record in self.pods.items() if record.is_force_deleted]
+        return replace(self, pods=without_keys(self.pods, deleted)) if deleted else self
 
 
 # A node without pods, for simulations and for a missing state file. Its epoch is a placeholder, which decisions ignore.

@@ -105,7 +105,7 @@ def find_obligations(managers: Managers, grants: Grants, record: PodRecord) -> f
     if not found and not holds(grants, record.pod.uid):
         return frozenset()
     is_gated_off = record.pod.resources is not None and not managers.gates.pod_level_resource_managers
-    was_resized = record.source in KUBELET_SOURCES and record.resize.generation > 1 and not is_gated_off
+    was_resized = record.source in KUBELET_SOURCES and record.was_resized and not is_gated_off
     if (is_first_look and was_resized) or record.degraded_reason in RESIZE_REASONS:
         found.add(Obligation.RESIZE)
     if is_first_look and held and record.degraded_reason == Reason.HARDWARE_GONE:

@@ -135,8 +135,9 @@ def is_standalone_surplus_unused(record: PodRecord, running: Set[str]) -> bool:
     if "" in running or not init.isdisjoint(running):
         return False
     # A resize by 0.6.0 may have left the surplus, and without `pinfold exec` no container is ever seen running.
-    is_resized = record.resize.generation > 1
-    return is_resized or any(memory_static.finished_before(record.pod.containers, name) == init for name in running)
+    return record.was_resized or any(
+        memory_static.finished_before(record.pod.containers, name) == init for name in running
+    )
 
 
 def release_surplus_cpus(managers: Managers, cpu_state: CPUState, pod: Pod) -> CPUState:

@@ -68,7 +68,7 @@ class PodCensus:
 
 def _is_changing(record: PodRecord) -> bool:
     resize = record.resize
-    is_resized = resize.desired is not None or resize.actual is not None or resize.generation > 1
+    is_resized = resize.desired is not None or resize.actual is not None or record.was_resized
     return is_resized or record.degraded is not None or record.phase is PodPhase.TERMINATING
 
 

@@ -58,7 +58,7 @@ def waiting_target(record: PodRecord) -> Pod | None:
     has_own_resize = record.resize.state is ResizeState.DEFERRED and record.source not in KUBELET_SOURCES
     if record.degraded_reason in SHORTAGE_REASONS and not has_own_resize:
         return record.pod
-    if record.unplaced is not None and record.resize.generation > 1:
+    if record.unplaced is not None and record.was_resized:
         return record.pod
     return record.resize.desired if record.resize.state is ResizeState.DEFERRED else None
 

@@ -63,7 +63,7 @@ def _find_shortage(managers: Managers, grants: Grants, record: PodRecord) -> Sho
 
 def _name_unplaced_pod(managers: Managers, grants: Grants, record: PodRecord) -> str:
     """A resize has the same reasons whether or not the pod had an allocation before."""
-    if record.resize.generation == 1:
+    if not record.was_resized:
         return UNPLACED
     return str(Reason.RESIZE_SHORT if fits_alone(managers, grants, record, record.pod) else Reason.PINS_KEPT)
 

@@ -187,7 +187,7 @@ def _is_same_message(previous: _CachedPod | None, current: _CachedPod) -> bool:
 def _build_pod_messages(view: NodeView, cache: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
     """Return the protobuf message of every pod, reusing the cached messages of unchanged pods."""
     pods: dict[str, _CachedPod] = {}
-    state, gates = view.marked_state, view.managers.gates
+    state, gates = view.marked_state.without_deleted_pods(), view.managers.gates
     for uid, record in state.pods.items():
         misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.verdicts_for_pod(record.pod)
         sources = (*_pod_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)

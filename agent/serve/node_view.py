@@ -24,7 +24,6 @@ from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.overflow import without_released_pods
 from agent.policy.memorymanager.shortage import Pool
 from agent.policy.memorymanager.widened import add_marks
 from agent.policy.node_fit import NodeCapacity
@@ -69,6 +68,11 @@ class NodeView(AgentRuntimeStatus):
     def advised_rejections(self) -> Mapping[str, Refused]:
         """The rejections with their current messages and advice."""
         return self.rejected if self.waiting is None else self.waiting.advised
+
+    @property
+    def published_state(self) -> State:
+        """The state for reports and annotations. Only the node's own `status` and `explain` show force-deleted pods."""
+        return self.state.without_deleted_pods()
 
     @property
     def marked_state(self) -> State:
@@ -152,7 +156,7 @@ class NodeView(AgentRuntimeStatus):
     ) -> Occupancy:
         """Build the occupancy report for this snapshot of the node."""
         report = maker.report(
-            without_released_pods(self.state),
+            self.published_state,
             self.managers,
             self.capacity,
             now_seconds,

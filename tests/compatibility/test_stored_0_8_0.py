@@ -109,3 +109,12 @@ def test_shortage_annotation_is_kept_while_it_is_true_and_removed_otherwise():
         wait_until(lambda: reporter.done, lambda: reporter.errors)
     assert {name: pod["annotations"] for name, pod in cluster.pods.items()} == stored | {"large": {}}
     assert cluster.writes() == 1
+
+
+def test_facts_that_were_not_stored_are_inferred():
+    resized, deleted = (
+        state_file.decode((STORED / name / "pinfold_state").read_bytes()) for name in ("resized", "deleted")
+    )
+    # a request that was withdrawn cannot be told from two resizes
+    assert {each.pod.name for each in resized.pods.values() if each.was_resized} == {"grown", "short", "withdrawn"}
+    assert [uid for uid, each in deleted.pods.items() if each.is_force_deleted] == ["old"]

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from agent.formats.stored.state import decode, encode
-from agent.model.state import Obligation, Resize
+from agent.model.state import Obligation
 from agent.policy.grants import fresh
 from agent.policy.memorymanager.overflow import find_overflows
 from agent.policy.memorymanager.static import blocks_on
@@ -88,7 +88,7 @@ def test_surplus_of_an_earlier_release_is_returned(node, source, running, gib):
     blocks = {"init": blocks_on(1, {"memory": 3 * GIB}), "app": blocks_on(1, {"memory": 4 * GIB})}
     memory = replace(grants.memory, entries={"db": blocks})
     grants = replace(grants, memory=replace(memory, machine=count(fresh(node.managers).memory.machine, memory).machine))
-    record = replace(record, source=source, resize=Resize(generation=3))
+    record = replace(record, source=source, was_resized=True)
     if gib == 5:
         record = replace(record, obligations=record.obligations | {Obligation.RESIZE})
     node.state = replace(node.state, grants=grants, pods={"db": record})

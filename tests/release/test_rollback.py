@@ -14,9 +14,10 @@ import yaml
 
 from agent.client import connect_pod_resources
 from agent.formats.served.occupancy import encode_occupancy
-from agent.formats.stored.state import decode
+from agent.formats.stored.state import decode, encode
 from agent.formats.workloads.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
+from agent.model.state import Resize, ResizeState
 from agent.node.state.store import NAME
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from tests.e2e import unusual_pods
@@ -28,6 +29,8 @@ from tests.policy.reconcile.granted_node import Node as GrantedNode
 from tests.policy.resizing import capacity
 from tests.release.earlier import PREVIOUS, extract_release
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real  # for the git history
@@ -233,6 +236,28 @@ def test_kubernetes_pods_keep_their_allocations_through_a_rollback_and_the_next_
         current.until(lambda status: status["ready"])
         assert allocations(current) == after
     assert_nothing_set_aside(current)
+
+
+def test_force_deleted_pod_and_a_withdrawn_request_survive_a_rollback(previous):
+    node = GrantedNode()
+    node.put("old", "4")
+    node.put("asked", "2")
+    node.put("asked", "2", resize=Resize(ResizeState.INFEASIBLE, desired=named("asked", guaranteed("900"))))
+    node.put("asked", "2")
+    listed = node.pods.pop("old")
+    node.pods["new"] = replace(listed, pod=replace(listed.pod, uid="new"))
+    node.reconcile(alive=frozenset({("old", "")}), deleted=("old",))
+    written = encode(node.state)
+    assert b"not-resized" in written
+    rewrite = "import sys; from agent.formats.stored import state; "
+    rewrite += "sys.stdout.buffer.write(state.encode(state.decode(sys.stdin.buffer.read())))"
+    after = decode(run(previous, "-c", rewrite, given=written.decode()).encode())
+    assert after.grants == node.state.grants
+    assert {uid: (each.pod.name, each.is_force_deleted) for uid, each in after.pods.items()} == {
+        "asked": ("asked", False),
+        "new": ("old", False),
+        "old": ("old.deleted-old", True),
+    }
 
 
 def with_init_container(version, memory):

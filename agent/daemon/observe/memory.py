@@ -23,7 +23,7 @@ from agent.node.machine.numa import read_available_memory
 from agent.node.state.mode import Mode
 from agent.policy.differences import RESIZE_REASONS
 from agent.policy.managers import suggest_spreading
-from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner, is_released_early
+from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner
 from agent.policy.memorymanager.shortage import (
     Available,
     ByNode,
@@ -141,7 +141,7 @@ class MemoryWatch(Feature):
                 yield reading.describe_oom_kills()
         by_cause: dict[tuple[Overflow, bool], list[str]] = {}
         for (uid, _), overflow in self._list_overflows(snapshot).items():
-            if uid in state.pods and not is_released_early(state.grants.memory, state.pods[uid]):
+            if uid in state.pods and not state.pods[uid].is_force_deleted:
                 is_resizing = overflow == SHORT and state.pods[uid].degraded_reason in RESIZE_REASONS
                 by_cause.setdefault((overflow, is_resizing), []).append(uid)
         for (overflow, is_resizing), uids in by_cause.items():

@@ -23,7 +23,6 @@ from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
 from agent.node.state.report_epoch import ReportEpoch
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.overflow import without_released_pods
 from agent.policy.podresources import PodResourcesViewBuilder, Shape
 from agent.process.bounded_calls import BackgroundCall, BoundedCalls
 from agent.serve.health import HealthCheckResult, HealthChecks
@@ -136,7 +135,7 @@ class Publisher:
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:
             return
         allocatable = managers.cpu.allocatable if managers.cpu is not None else CPUSet()
-        self.answers = self._encoder.encode(self._views.build_view(without_released_pods(state), allocatable, devices))
+        self.answers = self._encoder.encode(self._views.build_view(state.without_deleted_pods(), allocatable, devices))
         self._response_inputs = (state, managers, devices)
         self._publish_responses(self.answers)
 

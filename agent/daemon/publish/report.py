@@ -22,7 +22,6 @@ from agent.formats.served.occupancy import OccupancyEncoder
 from agent.log import log_event
 from agent.model.occupancy import BoundPod, Occupancy
 from agent.model.problems import Problem, ProblemKind
-from agent.policy.memorymanager.overflow import without_released_pods
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeView
@@ -219,8 +218,7 @@ class Reporter:
         before = self._annotated
         if self._status_builder is None or (before is not None and view.is_same_as(before[0])):
             return False
-        state = without_released_pods(view.state)
-        status = self._status_builder.build_annotations(state, view.managers, view, report.totals)
+        status = self._status_builder.build_annotations(view.published_state, view.managers, view, report.totals)
         self._annotated = view, replace(report, status=status)
         return before is None or before[1].status != status
 

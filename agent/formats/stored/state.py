@@ -50,6 +50,7 @@ from agent.model.state import (
     Shortfall,
     State,
 )
+from agent.policy.pod_sources import KUBELET_SOURCES
 
 E = TypeVar("E", PodPhase, ResizeState)
 T = TypeVar("T")
@@ -300,9 +301,11 @@ def _decode_policy(policy: Field, *, strict: bool) -> PolicyInForce:
     )
 
 
-_RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) - {"obligations"} | {"uid"}
-# Stored as an annotation of the pod, because 0.5.0 rejects a record with a new field.
+# These fields are words in an annotation of the pod. Older releases reject a new field, but ignore a new word.
+_IN_ANNOTATION = {"obligations", "was_resized", "is_force_deleted"}
 _OBLIGATIONS = "state.pinfold.dev/obligations"
+_RESIZED, _NOT_RESIZED, _FORCE_DELETED = "resized", "not-resized", "force-deleted"
+_RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) - _IN_ANNOTATION | {"uid"}
 _FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
     frozenset(field.name for field in dataclass_fields(kind))
     for kind in (FirstGrant, Resize, Shortfall, Affinity, PodProblem)
@@ -313,8 +316,8 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
     """Encode a pod record as an element of the state's `pods`. Unset fields are omitted."""
     resize, first = record.resize, record.first
     annotations = dict(without_key(record.pod.annotations, _OBLIGATIONS))  # a user cannot set it
-    if record.obligations:
-        annotations[_OBLIGATIONS] = ",".join(sorted(record.obligations))
+    if words := _list_words(record):
+        annotations[_OBLIGATIONS] = ",".join(words)
     encoded: dict[str, Any] = {
         "uid": uid,
         "phase": record.phase,
@@ -339,6 +342,27 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         if mark is not None:
             encoded[name] = {"reason": mark.reason, "message": mark.message}
     return encoded
+
+
+def _list_words(record: PodRecord) -> list[str]:
+    """A fact needs a word only where it differs from its default, so the records of older releases stay as they are."""
+    words: list[str] = sorted(record.obligations)
+    if record.was_resized != _was_resized_by_default(record):
+        words.append(_RESIZED if record.was_resized else _NOT_RESIZED)
+    if record.is_force_deleted and not _is_force_deleted_by_default(record):
+        words.append(_FORCE_DELETED)
+    return words
+
+
+def _was_resized_by_default(record: PodRecord) -> bool:
+    """Return whether the pod had a resize request that no longer waits. Releases up to 0.8.0 stored no more than that."""
+    requests = record.resize.generation - 1
+    return requests > (record.resize.desired is not None)
+
+
+def _is_force_deleted_by_default(record: PodRecord) -> bool:
+    is_terminating = record.phase is PodPhase.TERMINATING and record.source in KUBELET_SOURCES
+    return is_terminating and record.pod.name.endswith(f".deleted-{record.pod.uid[:8]}")
 
 
 def _encode_resize(resize: Resize) -> dict[str, Any]:
@@ -374,10 +398,10 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
     if strict:
         fields.only(_RECORD)
     pod = _decode_pod(fields["pod"])
-    obligations = pod.annotations.get(_OBLIGATIONS, "").split(",")
-    return PodRecord(
+    words = pod.annotations.get(_OBLIGATIONS, "").split(",")
+    record = PodRecord(
         pod=replace(pod, annotations=without_key(pod.annotations, _OBLIGATIONS)),
-        obligations=frozenset(known for known in Obligation if known in obligations),
+        obligations=frozenset(known for known in Obligation if known in words),
         phase=_decode_enum(PodPhase, fields["phase"]),
         admitted_seconds=fields["admitted_seconds"].number(),
         source=fields["source"].text(),
@@ -388,6 +412,9 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
         unplaced=_decode_optional_field(fields, "unplaced", _decode_pod_problem),
         degraded=_decode_optional_field(fields, "degraded", _decode_pod_problem),
     )
+    was_resized = _RESIZED in words or (_NOT_RESIZED not in words and _was_resized_by_default(record))
+    is_force_deleted = _FORCE_DELETED in words or _is_force_deleted_by_default(record)
+    return replace(record, was_resized=was_resized, is_force_deleted=is_force_deleted)
 
 
 def _decode_optional_field(parent: Field, name: str, decode: Callable[[Field], T]) -> T | None:

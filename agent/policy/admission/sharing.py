@@ -33,7 +33,6 @@ from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers, why_nothing_is_pinned
-from agent.policy.memorymanager.overflow import is_released_early
 from agent.policy.memorymanager.tables import blocks_by_owner
 from agent.policy.memorymanager.widened import MEMORY_NOT_CONFINED
 from agent.policy.pod_sources import KUBELET_SOURCES
@@ -426,7 +425,7 @@ def _reasons_for_running_pod(
             yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if needs_restart else reason
         elif mark is not None and mark.reason != MEMORY_NOT_CONFINED:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
-        elif is_released_early(grants.memory, record):
+        elif record.is_force_deleted:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, _RELEASED_EARLY)
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
             yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, _RECREATE)
@@ -438,7 +437,7 @@ def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Gran
     if managers.memory is None or managers.machine.nodes_with_memory.bit_count() < 2:
         return ""
     has_other_reason = record.phase is PodPhase.TERMINAL or record.unplaced or record.degraded
-    if has_other_reason or blocks_by_owner(grants.memory, pod.uid) or is_released_early(grants.memory, record):
+    if has_other_reason or blocks_by_owner(grants.memory, pod.uid) or record.is_force_deleted:
         return ""
     asked = exclusive_requests_in_scope(managers, pod)
     lasting = [container.name for container in pod.containers if container.kind is not ContainerKind.INIT]

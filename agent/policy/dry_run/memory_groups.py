@@ -107,7 +107,7 @@ def _find_memory_nodes(held: FirstGrant, containers: list[str]) -> NodeMask:
 
 
 def _may_be_split_by_resize(topology: CPUTopology, record: PodRecord, held: FirstGrant, containers: list[str]) -> bool:
-    if record.resize.generation == 1:
+    if not record.was_resized:
         return False
     if _find_cpus(record.first, containers) == _find_cpus(held, containers):
         return True  # a decrease replaces the first CPUs, so the pod may once have needed all its NUMA nodes

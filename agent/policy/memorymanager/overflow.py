@@ -11,11 +11,10 @@ A pod that was deleted by force and has given up its allocation is not confined,
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 
 from agent.model.cpuset import NodeMask, bits, node_mask
-from agent.model.derived import without_keys
 from agent.model.pod import MEMORY, ContainerKind, Pod, QOSClass, ResourceRequirements, most_at_once
 from agent.model.state import Blocks, MemoryState, PodPhase, PodRecord, State, nodes_of
 from agent.policy.memorymanager.static import requested
@@ -46,22 +45,6 @@ def blocks_of(memory: MemoryState, owner: Owner) -> Blocks | None:
     """Return an allocation. It is empty if a repair has removed its blocks, and None if the memory is not pinned."""
     uid, name = owner
     return memory.entries.get(uid, {}).get(name) if name else memory.pod_entries.get(uid)
-
-
-def is_released_early(memory: MemoryState, record: PodRecord) -> bool:
-    """Return whether a pod that is being deleted has already given up its pinned memory."""
-    return (
-        record.phase is PodPhase.TERMINATING
-        and bool(record.first.memory)
-        and not any(record.first.memory.values())  # unlike a pod that has lost its memory to another policy
-        and not blocks_by_owner(memory, record.pod.uid)
-    )
-
-
-def without_released_pods(state: State) -> State:
-    """Return the state for other programs. The API server does not know a released pod's name, and no queue pays for it."""
-    released = [uid for uid, record in state.pods.items() if is_released_early(state.grants.memory, record)]
-    return replace(state, pods=without_keys(state.pods, released)) if released else state
 
 
 def find_missing_bytes(memory: MemoryState, pod: Pod) -> dict[str, dict[str, int]]:

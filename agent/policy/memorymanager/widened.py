@@ -11,7 +11,7 @@ from dataclasses import replace
 from agent.model.plurals import format_numa_nodes, join_names
 from agent.model.pod import ContainerKind
 from agent.model.state import PodProblem, PodRecord, State
-from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner, is_released_early
+from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner
 
 MEMORY_NOT_CONFINED = "MemoryNotConfined"
 _MAX_NAMED_PODS = 5
@@ -47,7 +47,7 @@ def describe_overflow(state: State, overflow: Overflow, *, is_resizing: bool = F
 def _advise_on_causes(state: State, uids: Iterable[str]) -> str:
     deleted, others = [], []
     for uid in uids:
-        if uid in state.pods and is_released_early(state.grants.memory, state.pods[uid]):
+        if uid in state.pods and state.pods[uid].is_force_deleted:
             deleted.append(uid)
         else:
             others.append(uid)

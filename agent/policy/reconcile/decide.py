@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import cache, partial
 from operator import methodcaller
 
+from agent.model.cpuset import CPUSet
 from agent.model.state import FirstGrant, PodPhase, PodRecord, Resize, ResizeState, State
 from agent.policy.grants import container_started, init_containers_ended
 from agent.policy.managers import Managers
@@ -73,7 +74,7 @@ def decide(
         run.rejected = refused
         plan = _run_steps(run, retry=retry or bool(released))
         running = {uid for uid, _ in seen.alive - inputs.alive} if released else set()
-        return _keep_counting_memory(plan, [state.pods[uid] for uid in sorted(running) if uid in state.pods])
+        return _keep_running_pods(plan, [state.pods[uid] for uid in sorted(running) if uid in state.pods])
 
     def make_plan(handlers: Handlers) -> Plan:
         if seen.abandoned or seen.deleted:
@@ -170,11 +171,11 @@ def _without_pods(seen: Observation, uids: Sequence[str]) -> Observation:
     return replace(seen, wanted=wanted, alive=seen.alive - stopped)
 
 
-def _keep_counting_memory(plan: Plan, released: Sequence[PodRecord]) -> Plan:
-    """Return the plan with a record, but no allocation, for each released pod whose pages can still fill a NUMA node.
+def _keep_running_pods(plan: Plan, released: Sequence[PodRecord]) -> Plan:
+    """Return the plan with a record, but no allocation, for each released pod that still needs something until it has stopped.
 
-    CPUs can be taken from a running pod, but pages cannot. `find_overflows` counts the limits of such a record until the pod has
-    stopped, also after a restart of the agent. The record gets another name, which a StatefulSet's next pod does not have.
+    A pod that had exclusive CPUs needs its CFS quota back. And pages cannot be taken from a running pod, so `find_overflows`
+    counts its memory limits. The record gets another name, which a StatefulSet's next pod does not have.
 
     released: the previous records of the pods that were deleted by force and still run.
     """
@@ -182,16 +183,25 @@ def _keep_counting_memory(plan: Plan, released: Sequence[PodRecord]) -> Plan:
     kept = {}
     for record in released:
         pod = record.pod
-        has_never_started = record.unplaced is not None and record.phase is PodPhase.ADMITTED
-        if len(memory.machine) < 2 or has_never_started or not list_unpinned(memory, pod):
+        if record.unplaced is not None and record.phase is PodPhase.ADMITTED:
+            continue  # it has never started
+        names = [container.name for container in pod.containers]
+        first = FirstGrant()
+        if record.first.cpus or record.first.pod_cpus is not None or record.may_have_lost_cpus:
+            first = replace(first, cpus=dict.fromkeys(names, CPUSet()))
+        if len(memory.machine) > 1 and list_unpinned(memory, pod):
+            first = replace(first, memory=dict.fromkeys(names, ()))  # so it gets all NUMA nodes
+        if first == FirstGrant():
             continue
         kept[pod.uid] = PodRecord(
             replace(pod, name=f"{pod.name[:_MAX_NAME_PREFIX]}.deleted-{pod.uid[:8]}"),
             PodPhase.TERMINATING,
             record.admitted_seconds,
             record.source,
-            first=FirstGrant(memory={container.name: () for container in pod.containers}),  # so it gets all NUMA nodes
+            first=first,
             resize=Resize(ResizeState.IN_PROGRESS, actual=record.resize.actual) if record.resize.actual else Resize(),
+            was_resized=record.was_resized,
+            is_force_deleted=True,
         )
     if not kept:
         return plan

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from agent.model.derived import find_changed_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import CPUState, PodPhase, PodProblem, PodRecord, State
-from agent.policy.memorymanager.overflow import without_released_pods
 from agent.policy.pods.foreign_annotations import IRQ_BALANCING, disables_irq_balancing
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_ELSEWHERE, is_awaiting
@@ -65,7 +64,7 @@ class PodEvents:
 
         created: UIDs of pods for which the runtime has begun to create a container.
         """
-        state = without_released_pods(state)
+        state = state.without_deleted_pods()
         due = dict.fromkeys((*find_changed_keys(self._pods, state.pods), *(created - self._created), *self._repeat))
         events: list[PodEvent] = []
         repeat, self._repeat, self._pods, self._created = self._repeat, [], state.pods, created
@@ -167,7 +166,7 @@ def device_events(
 
     before, after: the previous and the current device misalignments, by pod UID.
     """
-    for uid, record in without_released_pods(state).pods.items():
+    for uid, record in state.without_deleted_pods().pods.items():
         if admitted_by_kubelet(record.source):
             text = "the pod's devices are now on the same NUMA nodes as its CPUs"
             reported = frozenset({before[uid].reason}) if uid in before else frozenset()

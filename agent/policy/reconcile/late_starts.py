@@ -80,7 +80,7 @@ def find_resized_while_running(
     old_entries, new_entries = before.grants.cpu.entries, after.grants.cpu.entries
     resized = set()
     for uid in find_changed_keys(old_entries, new_entries):
-        if uid not in after.pods or after.pods[uid].resize.generation == 1:
+        if uid not in after.pods or not after.pods[uid].was_resized:
             continue
         known = [key for key in ran if key.pod == uid] or [key for key in running if key.pod == uid]
         for key in known:

@@ -139,6 +139,10 @@ class Reconciliation:
     def put(self, record: PodRecord) -> None:
         """Add or replace a pod's record."""
         before = self.state.pods.get(record.pod.uid)
+        if before is not None and not record.was_resized:
+            has_new_sizes = before.pod is not record.pod and not same_sizes(before.pod, record.pod)
+            if has_new_sizes or before.was_resized:
+                record = replace(record, was_resized=True)
         resize = record.resize
         is_waiting = waiting_target(record) is not None
         if before is not None and waiting_target(before) is not None and not is_waiting:
@@ -250,7 +254,8 @@ class Reconciliation:
             pods=without_key(self.state.pods, record.pod.uid),
             manifest_uids=without_key(self.state.manifest_uids, record.pod.namespaced_name),
         )
-        self.say(DecisionKind.RELEASED, record.pod)
+        if not record.is_force_deleted:  # its release was announced under its real name
+            self.say(DecisionKind.RELEASED, record.pod)
 
 
 def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
@@ -271,6 +276,9 @@ def _follow_pod(run: Reconciliation, record: PodRecord, desired: DesiredPod | No
     if desired is None or not goes_on(record, desired):
         if not ask(run.handlers, lambda handler: handler.takes_over(run, record, None)):
             _terminate_pod(run, record, is_listed_by_source=desired is not None)
+    elif record.is_force_deleted:
+        if not desired.pod.terminating:  # a static pod can return with its UID, and is then admitted like a new pod
+            run.release(record)
     elif admitted_by_kubelet(desired.source):
         record, desired = _update_preferences(run, record, desired)
         _record_kubelet_resize(run, _update_kubelet_pod_record(run, record, desired), desired)

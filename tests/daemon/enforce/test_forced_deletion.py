@@ -13,6 +13,7 @@ from agent.migration.running_node import list_running_pods
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.occupancy import NodeIdentity
 from agent.policy.reconcile.events import PodEvents
+from agent.serve.node_service import _build_pod_messages
 from agent.serve.series import Counters
 from tests.daemon.enforce.memory_node import POD_SCOPE, STATIC, mems, run, size
 from tests.daemon.scripted_node import Node, iterate
@@ -149,3 +150,31 @@ def test_deleted_pod_without_an_allocation_does_not_block_its_namesake(node):
         node.pods["new"]["metadata"]["name"] = "old"
         iterate(node)
         assert (node.manager.state.grants.holders, mems(node, new)) == (("new",), ["0-1"])
+
+
+@pytest.mark.parametrize("is_restarted", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_deleted_pod_that_loses_its_cpus_gets_its_limit_back(node, is_restarted):
+    def read_quotas():
+        return [node.kernel.read(group / "cpu.max").split()[0] for group in (old, old.parent)]
+
+    def arrive():
+        run(node, "new", app=64)
+        node.pods["new"]["metadata"]["name"] = "old"
+
+    (old,) = run(node, "old", app=64)
+    with node.agent(resync_seconds=3600):
+        node.delete_by_force("old")
+        assert read_quotas() == ["max", "max"]
+        if not is_restarted:
+            arrive()
+            iterate(node)
+            assert read_quotas() == ["100000", "100000"]
+    if is_restarted:
+        arrive()
+    with node.agent(resync_seconds=3600):
+        assert (node.names(), read_quotas()) == (["old", "old.deleted-old"], ["100000", "100000"])
+        assert node.status()["problems"] == []
+        view = node.daemon._outputs.publisher.snapshots.read()[1]
+        assert list(_build_pod_messages(view, {})) == ["new"]
+        node.stop(old)
+        assert node.names() == ["old"]

@@ -184,7 +184,7 @@ groups:
           description: "Check its pod and its log. If no replica is running, scale-up resizes fail, or pass unchecked if the webhook's failurePolicy is Ignore."
       - alert: PinfoldAccountantNoLeader
         expr: sum by (job) (pinfold_queue_answers) == 0
-        for: 2m
+        for: 5m
         labels: {severity: critical}
         annotations:
           summary: "no replica of the queue accountant holds the Lease"

@@ -319,6 +319,12 @@ def test_alert_fires_with_expected_labels(
     assert_accepted("test", "rules", tmp_path / "test.yaml")
 
 
+def test_no_alert_of_the_accountant_fires_during_three_minutes_without_the_api_server() -> None:
+    """After the outage, the Lease must expire, and Prometheus must scrape the new leader."""
+    _, queues = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
+    assert [rule["alert"] for rule in queues["rules"] if int(rule["for"].removesuffix("m")) < 5] == []
+
+
 def test_alert_on_a_counter_waits_for_twice_its_range_unless_a_gauge_ends_it() -> None:
     def to_minutes(text: str) -> int:
         return int(text[:-1]) * {"m": 1, "h": 60}[text[-1]]

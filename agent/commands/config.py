@@ -186,7 +186,7 @@ def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Itera
     if suggestion := suggest_closest_numa_nodes(managers):
         yield f"note: {suggestion}"
     if suggestion := suggest_spreading(managers):
-        yield f"note: pinned memory fills one NUMA node before the next, and leaves no room there for resizes; {suggestion}"
+        yield f"note: pinned pods fill one NUMA node before the next, and leave no room there for resizes; {suggestion}"
 
 
 def _describe_pod_level_scope(managers: Managers) -> str:

@@ -300,16 +300,22 @@ def suggest_closest_numa_nodes(managers: Managers) -> str:
 
 
 def suggest_spreading(managers: Managers) -> str:
-    """Return the advice to spread pods with pinned memory; "" if it would not help, or a strategy has been chosen.
+    """Return the advice to spread pods over the NUMA nodes; "" if it would not help, or a strategy has been chosen.
 
     A NUMA node without CPUs is always the least allocated, so spreading would send the memory of shared pods there.
     """
     machine = managers.machine
-    if managers.memory is None or managers.topology.name is not TopologyPolicyName.SINGLE_NUMA_NODE:
+    if not managers.aligned or (managers.cpu is None and managers.memory is None):
         return ""
     if ALLOCATION_STRATEGY in managers.config.topology_options:
         return ""
-    if machine.nodes_with_memory.bit_count() < 2 or machine.nodes_with_memory & machine.incomplete_nodes:
+    if managers.memory is None:
+        can_spread = sum(map(bool, machine.topology.numa_masks.values())) > 1
+    else:
+        can_spread = (
+            machine.nodes_with_memory.bit_count() > 1 and not machine.nodes_with_memory & machine.incomplete_nodes
+        )
+    if not can_spread:
         return ""
     advice = _advise_topology_option(managers, ALLOCATION_STRATEGY, AllocationStrategy.LEAST_ALLOCATED)
     return f"to spread new pods over the NUMA nodes, {advice}"

@@ -82,7 +82,8 @@ def test_suggestion_is_a_note_that_ends_when_it_is_followed(run, tmp_path):  # n
         assert (status, err) == (0, "")
         return out
 
-    assert OPTION not in check(config | read_setting(check(config)))
+    notes = [line for line in check(config | read_setting(check(config))).splitlines() if line.startswith("note:")]
+    assert [note for note in notes if "to spread new pods" not in note] == []
 
 
 STRATEGY = "numa-allocation-strategy"
@@ -103,14 +104,26 @@ def test_following_the_suggestion_spreads_pinned_memory():
     assert (count_nodes(config), count_nodes(replace(config, topology_options=options))) == (1, 2)
 
 
+@pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
+def test_following_the_suggestion_spreads_exclusive_cpus(policy):
+    def count_nodes(config):
+        grants = admitted(start(TWO_NODES, config), *(named(name, guaranteed("2")) for name in "ab"))
+        return len({TWO_NODES.topology.by_id[cpu].numa for cpu in grants.cpu.held})
+
+    config = replace(PINNED_MEMORY, topology_policy=policy, memory_policy="None")
+    (options,) = read_setting(suggest_spreading(start(TWO_NODES, config))).values()
+    assert (count_nodes(config), count_nodes(replace(config, topology_options=options))) == (1, 2)
+
+
 @pytest.mark.parametrize(
     ("hardware", "changes"),
     [
-        pytest.param(TWO_NODES, {"memory_policy": "None"}, id="no pinned memory"),
-        pytest.param(TWO_NODES, {"topology_policy": "best-effort"}, id="best-effort"),
+        pytest.param(TWO_NODES, {"memory_policy": "None", "cpu_policy": "none"}, id="nothing is pinned"),
+        pytest.param(TWO_NODES, {"topology_policy": "none"}, id="no alignment"),
         pytest.param(TWO_NODES, {"topology_options": {STRATEGY: "none"}}, id="default chosen"),
         pytest.param(TWO_NODES, {"topology_options": {STRATEGY: "most-allocated"}}, id="packing chosen"),
         pytest.param(machine(regular(16)), {}, id="one NUMA node"),
+        pytest.param(machine(regular(16)), {"memory_policy": "None"}, id="one NUMA node with CPUs"),
         pytest.param(replace(CLUSTERED, topology=regular(16, numa=2)), {}, id="memory without CPUs"),
         pytest.param(
             replace(TWO_NODES, numa_memory={0: {"memory": 64 * GIB}, 1: {"memory": 0}}), {}, id="one node with memory"

@@ -793,7 +793,7 @@ class KubernetesReportsSection(Section):
     """Publish the NodeResourceTopology object even if another exporter also writes it."""
     resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = 0.0
     """How often the pod annotations and the NodeResourceTopology object are reread and repaired. With 0, annotations are
-    not checked, and the object is checked every minute."""
+    checked only through the watch of `sources.apiserver`, and the object is checked every minute."""
 
     @model_validator(mode="after")
     def _check_status_annotation_prerequisite(self) -> KubernetesReportsSection:

@@ -42,7 +42,7 @@ from agent.daemon.observe.node_version import NodeVersion
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.preflight import build_sources_and_backend, check_state_owner, is_start_gate_enabled, setting_warnings
 from agent.daemon.publish.publisher import Publisher
-from agent.daemon.publish.report import build_remote_sinks, build_reporter, start_event_writer
+from agent.daemon.publish.report import build_remote_sinks, build_reporter, show_pods_to_writer, start_event_writer
 from agent.daemon.publish.startup_taint import StartupTaint
 from agent.daemon.servers import AgentServers, bind_http
 from agent.log import log_event
@@ -160,6 +160,7 @@ def run(
         announce = events.enqueue if events is not None else lambda event: None
         restarts = gate is not None and config.enforcement.restartUnpinned
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
+        show_pods_to_writer(feeds, senders)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
 
         def get_starting_pods() -> frozenset[str]:

@@ -10,13 +10,13 @@ from agent.model.occupancy import Occupancy
 class ReportMailbox:
     """A one-slot mailbox for reports: a newer report replaces an undelivered one, so no backlog builds up.
 
-    Any thread may call `submit` and `stop`; only the delivery thread calls the other methods.
+    Any thread may call `submit`, `wake` and `stop`; only the delivery thread calls the other methods.
     """
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._newest: Occupancy | None = None
-        self._stopping = self._is_urgent = False
+        self._stopping = self._is_urgent = self._is_woken = False
 
     def submit(self, report: Occupancy, *, is_urgent: bool = False) -> None:
         """Set the report to deliver next, replacing any undelivered one. Never blocks.
@@ -25,6 +25,12 @@ class ReportMailbox:
         """
         with self._changed:
             self._newest, self._is_urgent = report, self._is_urgent or is_urgent
+            self._changed.notify()
+
+    def wake(self) -> None:
+        """End the wait for a new report, as its timeout would."""
+        with self._changed:
+            self._is_woken = True
             self._changed.notify()
 
     def stop(self) -> None:
@@ -42,12 +48,16 @@ class ReportMailbox:
         backoff_seconds: if nonzero, wait this long even if a new report arrives, unless it is urgent.
         timeout_seconds: the maximum wait for a new report; None to wait indefinitely.
         """
+
+        def has_news() -> bool:
+            return self._newest is not last_delivered or (self._is_woken and self._newest is not None)
+
         with self._changed:
             if backoff_seconds:
                 self._changed.wait_for(lambda: self._stopping or self._is_urgent, backoff_seconds)
             else:
-                self._changed.wait_for(lambda: self._stopping or self._newest is not last_delivered, timeout_seconds)
-            self._is_urgent = False
+                self._changed.wait_for(lambda: self._stopping or has_news(), timeout_seconds)
+            self._is_urgent = self._is_woken = False
             return None if self._stopping else self._newest
 
     @property

@@ -1,13 +1,14 @@
 """Writes pod annotations: a pod's exclusive resources per NUMA node, why it is not pinned or lacks a part, and its status.
 
-Each merge patch includes the pod's UID, so it never affects a new pod with the same name. If another program writes the
-same annotation, pinfold reports the conflict and keeps that program's value, unless `force` is set.
+Each merge patch includes the pod's UID, so it never affects a new pod with the same name. An annotation that another program
+has copied, changed or removed is corrected when the pod watch or a resync shows it.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Container, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -80,6 +81,50 @@ class _ListedPod(NamedTuple):
     managers: tuple[tuple[str, ...], ...]  # for each key, its field managers other than pinfold
 
 
+class _WatchedPods:
+    """The newest annotations that the pod watch has shown, until the writer has compared them. Thread-safe.
+
+    The watch can show a value that the writer has just replaced. So the values are due only after `lag_seconds`, when the
+    watch has also shown that write. They are due in batches, so that a burst of pods wakes the writer once.
+    """
+
+    def __init__(self, lag_seconds: float, clock: Callable[[], float], wake_writer: Callable[[], None]) -> None:
+        self._lag_seconds = lag_seconds
+        self._clock = clock
+        self._wake_writer = wake_writer
+        self._lock = threading.Lock()
+        self._pods: dict[str, tuple[float, _ListedPod]] = {}  # with the time at which each is due
+        self.next_due = inf
+
+    def put(self, uid: str, listed: _ListedPod) -> None:
+        due = (self._clock() // self._lag_seconds + 2) * self._lag_seconds
+        with self._lock:
+            if uid in self._pods:  # a pod that keeps changing is due all the same
+                due = min(due, self._pods[uid][0])
+            self._pods[uid] = due, listed
+            is_first, self.next_due = due < self.next_due, min(due, self.next_due)
+        if is_first:
+            self._wake_writer()
+
+    def discard(self, uid: str) -> None:
+        with self._lock:
+            self._pods.pop(uid, None)
+
+    def take_due(self, reported: Container[str]) -> dict[str, _ListedPod]:
+        """Remove and return the pods that are due. One that is not `reported` yet stays if it has the annotation."""
+        now, taken = self._clock(), {}
+        with self._lock:
+            self.next_due = inf
+            for uid, (due, listed) in list(self._pods.items()):
+                if due > now:
+                    self.next_due = min(due, self.next_due)
+                elif uid in reported:
+                    taken[uid] = self._pods.pop(uid)[1]
+                elif all(value is None for value in listed.values):
+                    del self._pods[uid]
+        return taken
+
+
 class PodAnnotationWriter:
     """Keeps one annotation up to date on all pods of a node.
 
@@ -119,6 +164,7 @@ class PodAnnotationWriter:
         self._changed: dict[str, float] = {}  # when another writer last changed the annotation
         self._given_up: set[str] = set()  # pods whose annotation is left to the other writer
         self._next_write = -inf
+        self._watched = _WatchedPods(options.watch_lag_seconds, clock, reports.wake)
 
     @property
     def policy_denial_message(self) -> str:
@@ -131,8 +177,32 @@ class PodAnnotationWriter:
         return next(iter(self._denied.values()), None)
 
     def next_retry_at(self) -> float:
-        """Return the monotonic time of the next retry; infinity if none is scheduled."""
-        return min((at for at, _ in self._retries.values()), default=inf)
+        """Return the monotonic time of the next retry or comparison; infinity if none is scheduled."""
+        return min([self._watched.next_due, *(at for at, _ in self._retries.values())])
+
+    def observe_pod(self, pod: Mapping[str, Any], *, is_deleted: bool) -> None:
+        """Note the annotation of a Pod object that the pod watch has received. The watch's thread calls this."""
+        try:
+            uid, listed = self._read_listed_pod(pod)
+            is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
+        except (KeyError, TypeError, AttributeError):
+            return  # the pod source reports an invalid pod
+        if is_deleted or is_finished:
+            self._watched.discard(uid)
+        else:
+            self._watched.put(uid, listed)
+
+    def _follow_watch(self, report: Occupancy) -> None:
+        """Take over the values that another program has left, so that `write` corrects them."""
+        for uid, listed in self._watched.take_due(report.pods).items():
+            if listed.values == self._values.get(uid, self._none):
+                continue
+            if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
+                self._foreign.add(uid)
+            elif uid in self._values and uid not in self._unconfirmed:
+                self._record_writer_conflict(uid, listed)
+            self._remember_pod(uid, listed)
+            self._absent.discard(uid)
 
     def resync_with_server(self, node: str) -> None:
         """Read the current annotations of the node's pods from the API server. Raises AccessError."""
@@ -157,6 +227,7 @@ class PodAnnotationWriter:
 
     def write(self, report: Occupancy) -> None:
         """Update the annotations to match a report. Raises AccessError."""
+        self._follow_watch(report)
         wanted = self._wanted.update(
             lambda uid: self._annotation.values(report, uid), report.pods, _status_annotations_by_uid(report)
         )
@@ -211,25 +282,27 @@ class PodAnnotationWriter:
         """Return the UID that a pod has in the reports, and what is kept of the pod."""
         metadata, keys = pod["metadata"], self._annotation.keys
         annotations, object_uid = metadata.get("annotations") or {}, str(metadata["uid"])
+        managed_fields = metadata.get("managedFields") or []
         uid = uid_on_node(object_uid, annotations) if self._annotation.is_for_kai else object_uid
         return uid, _ListedPod(
             (str(metadata["namespace"]), str(metadata["name"])),
             object_uid,
             tuple(map(annotations.get, keys)),
-            tuple(_other_field_managers(metadata.get("managedFields") or [], key) for key in keys),
+            tuple(_other_field_managers(managed_fields, key) if key in annotations else () for key in keys),
         )
 
     def _record_writer_conflict(self, uid: str, listed: _ListedPod) -> None:
         """Record that another program changed the annotation.
 
-        The first change is reverted. If the annotation is changed again within ten minutes, the agent reports a conflict
-        and keeps the other program's value, unless `force` is set.
+        A second change within ten minutes is reported as a conflict. The agent still reverts it, because the other program
+        may be the pod's owner. With `resync_seconds` and without `force`, it leaves KAI-Scheduler's annotations to that program.
         """
         now = self._clock()
         again = now - self._changed.get(uid, -inf) < _FOREIGN_WINDOW_SECONDS
         self._changed[uid] = now
         if again and not self._options.force:
-            self._given_up.add(uid)
+            if self._annotation.is_for_kai and self._options.resync_seconds:
+                self._given_up.add(uid)
             keys = zip(self._annotation.keys, self._values[uid], listed.values, listed.managers, strict=True)
             key, managers = next((key, managers) for key, ours, theirs, managers in keys if ours != theirs)
             writers = ", ".join(managers) or "an unknown writer"
@@ -272,6 +345,7 @@ class PodAnnotationWriter:
         annotations = {key: new for key, old, new in keys if old != new or uid in self._unconfirmed}
         patch = encode_body({"metadata": {"uid": object_uid, "annotations": annotations}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
+        self._watched.discard(uid)  # it predates this write
         try:
             self._server.send("PATCH", path, patch, "application/merge-patch+json", query, limit=MAX_ANSWER)
         except AccessError as error:

@@ -2,17 +2,18 @@
 
 The NodeResourceTopology object and the pod annotations have independent writers, so an error in one does not delay the
 others. Each writer reads the current objects at startup and periodically. Between reads, it tracks what it has written
-and sends only changes.
+and sends only changes. The pod watch shows which annotations another program has changed.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from math import inf
+from typing import Any
 
 from agent.errors import AgentError
 from agent.kube.access import AccessError
@@ -102,6 +103,12 @@ class ReportWriter:
     def submit(self, report: Occupancy) -> None:
         """Set the report to write next, replacing any unwritten one. Never blocks."""
         self._reports.submit(report)
+
+    def observe_pod(self, pod: Mapping[str, Any], is_deleted: bool) -> None:
+        """Note the annotations of a Pod object that the pod watch has received. Never blocks."""
+        for part in self._parts:
+            if isinstance(part.content, PodAnnotationWriter):
+                part.content.observe_pod(pod, is_deleted=is_deleted)
 
     def _find_pod_problem(self) -> str:
         """Return why the status annotations of pods may be outdated; "" if they are current."""

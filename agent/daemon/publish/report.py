@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 from agent.config.schema import Config, KubernetesReportsSection
 from agent.errors import AgentError
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from agent.kube.accountant_client import AccountantClient
     from agent.kube.events import EventWriter
     from agent.kube.reports import ReportWriter
+    from agent.kube.sources.source import PodSourceRunner
     from agent.node.state.report_spool import ReportSpool
 
 _log = logging.getLogger("pinfold")
@@ -295,6 +296,14 @@ def build_remote_sinks(
         )
         found.append(RemoteSink(status, client))
     return found
+
+
+def show_pods_to_writer(sources: Sequence[PodSourceRunner], sinks: Sequence[RemoteSink]) -> None:
+    """Let the writer of pod annotations see the Pod objects that the sources receive, so that it can correct them."""
+    for sink in sinks:
+        if sink.name == _KUBERNETES:
+            for source in sources:
+                source.on_pod = cast("ReportWriter", sink.sender).observe_pod
 
 
 def start_event_writer(config: Config, stack: ExitStack) -> EventWriter | None:

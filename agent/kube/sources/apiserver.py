@@ -64,8 +64,13 @@ class APIServerSource:
         self.feed = PodSourceRunner(NAME, objects.list_and_watch, server.abort)
 
     def _replace_pods(self, objects: Iterator[object]) -> None:
-        self._pods.replace(objects)
+        self._pods.replace(map(self._show_pod, objects))
         self._publish()
+
+    def _show_pod(self, obj: object) -> object:
+        if isinstance(obj, dict):
+            self.feed.on_pod(obj, False)
+        return obj
 
     def _apply_watch_event(self, kind: str, obj: Mapping[str, object]) -> None:
         arrived = time.monotonic()
@@ -74,6 +79,7 @@ class APIServerSource:
         else:
             self._pods.put(obj)
         is_urgent = self._publish()
+        self.feed.on_pod(obj, kind == "DELETED")
         if not is_urgent and is_pause_due(arrived - self._idle_since, arrived - self._paused_at):
             time.sleep(_PAUSE_SECONDS)
             self._paused_at = time.monotonic()

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from agent.errors import AgentError
 from agent.model.derived import find_changed_keys, find_changed_slices
@@ -74,6 +75,8 @@ class PodSourceRunner:
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
         self._shared_changed = self._changed
+        # A watch of the API server calls this in its thread, with each Pod object and whether it was deleted.
+        self.on_pod: Callable[[Mapping[str, Any], bool], None] = lambda pod, is_deleted: None
         self._follower = RetryLoop(f"source-{name}", work, self._record_failure, interrupt, rng, eager=is_local_kubelet)
 
     def view(self) -> SourceView:

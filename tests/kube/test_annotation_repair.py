@@ -1,0 +1,128 @@
+"""Annotations that another program has copied, changed or removed are corrected from the pod watch."""
+
+import copy
+import threading
+from dataclasses import replace
+
+import pytest
+
+from agent.formats.served.occupancy import MEMORY_GROUPS, OBSERVED
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, Pinning
+from tests.docs.pages import ROOT
+from tests.fleet.agents import Worker, small
+from tests.kube.report_cluster import Cluster, writing
+from tests.kube.servers import event, pod, pod_list, served
+from tests.support.agents import running
+from tests.support.nodes import named
+from tests.support.pods import app, guaranteed
+from tests.support.waiting import wait_for_value, wait_until
+
+KEYS = (OBSERVED, MEMORY_GROUPS, NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION)
+ALL = {"topology": False, "unplaced": True, "status": True}
+QUICK = {**ALL, "watch_lag_seconds": 0.01}
+
+
+def worker():
+    return Worker(small(), named("db", guaranteed("2")), named("web", app()), name="worker-1")
+
+
+def submit(writer, report):
+    before = writer.done
+    writer.writer.submit(replace(report))
+    wait_until(lambda: writer.done > before, lambda: writer.errors)
+
+
+def watch(cluster, writer, name):
+    writer.writer.observe_pod(copy.deepcopy(cluster._pod_object(name)), is_deleted=False)
+
+
+@pytest.mark.parametrize(("name", "value"), [("db", "forged"), ("web", "forged"), ("db", None)])
+def test_annotations_are_corrected_each_time_without_a_list(name, value):
+    cluster = Cluster("db", "web")
+    with writing(cluster, **QUICK) as writer:
+        submit(writer, worker().reports[-1])
+        right, reads = dict(cluster.pods[name]["annotations"]), cluster.reads()
+        for _ in range(3):
+            cluster.pods[name]["annotations"] = dict.fromkeys(KEYS, value) if value else {}
+            watch(cluster, writer, name)
+            wait_for_value(lambda: cluster.pods[name]["annotations"], right)
+        assert cluster.reads() == reads
+        assert "is also written by" in str(writer.errors[0])
+
+
+def test_copied_annotation_is_removed_once_the_pod_is_reported():
+    cluster, node = Cluster("db", "web"), worker()
+    with writing(cluster, **ALL) as writer:
+        submit(writer, node.reports[-1])
+        cluster.pods["copy"] = {"uid": "copy", "annotations": {SHORTAGE_ANNOTATION: "PinsKept"}, "managers": []}
+        watch(cluster, writer, "copy")
+        writer.past += 60
+        submit(writer, node.reports[-1])
+        node.run(named("copy", app()))
+        submit(writer, node.reports[-1])
+        assert (cluster.pods["copy"]["annotations"], writer.errors) == ({}, [])
+
+
+@pytest.mark.parametrize("is_echoed", [True, False])
+def test_watch_that_lags_behind_the_writes_causes_no_write_and_no_conflict(is_echoed):
+    cluster, node = Cluster("db", "web"), worker()
+    with writing(cluster, **ALL) as writer:
+        submit(writer, node.reports[-1])
+        for cpus in "1", "3":
+            stale = copy.deepcopy(cluster._pod_object("db"))
+            watch(cluster, writer, "db")
+            node.run(named("db", guaranteed(cpus)))
+            submit(writer, node.reports[-1])
+            writes = cluster.writes()
+            if is_echoed:
+                writer.writer.observe_pod(stale, is_deleted=False)
+                submit(writer, node.reports[-1])
+                watch(cluster, writer, "db")
+            writer.past += 60
+            submit(writer, node.reports[-1])
+            assert (cluster.writes(), writer.errors) == (writes, [])
+
+
+def test_agent_that_only_observes_leaves_the_changes_of_the_exporter():
+    cluster, report = Cluster("db", "web"), replace(worker().reports[-1], pinning=Pinning.OFF)
+    with writing(cluster, topology=False) as writer:
+        submit(writer, report)
+        for value in "first", "second", "third":
+            cluster.overwrite("db", value)
+            watch(cluster, writer, "db")
+            writer.past += 60
+            submit(writer, report)
+        assert (cluster.placement("db"), cluster.writes(), writer.errors) == ("third", 0, [])
+
+
+@pytest.mark.long(light=True)
+def test_agent_corrects_what_its_pod_watch_shows(tmp_path):
+    copied = pod("db", 2, "2", metadata={"annotations": {SHORTAGE_ANNOTATION: "PinsKept"}})
+    patches, lists, is_listed, is_over = [], [], threading.Event(), threading.Event()
+
+    def answer(asked, to):
+        if asked.method == "PATCH":
+            patches.append(asked.body["metadata"]["annotations"])
+            to.json({})
+        elif asked.watch:
+            to.open()
+            is_listed.wait()
+            to.send(event("ADDED", copied))
+            is_over.wait()
+        else:
+            lists.append(asked.path)
+            to.json(pod_list())
+
+    reports = {"nodeResourceTopology": False, "placementAnnotations": False, "unplacedAnnotations": True}
+    node = {"root": str(ROOT / "fixtures/sysfs/two-socket-smt"), "name": "n1"}
+    with served(answer) as server:
+        sources = {"manifests": None, "apiserver": {"url": server.url}}
+        try:
+            with running(tmp_path, sources=sources, reports={"kubernetes": reports}, node=node):
+                wait_for_value(lambda: lists.count("/api/v1/pods"), 3)  # the source, and the two writers
+                is_listed.set()
+                wait_for_value(lambda: patches, [{SHORTAGE_ANNOTATION: None}])
+                assert lists.count("/api/v1/pods") == 3
+        finally:
+            is_listed.set()
+            is_over.set()

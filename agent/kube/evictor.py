@@ -18,6 +18,7 @@ from agent.model.pod import Pod
 from agent.process.worker import Worker
 
 _MAX_ANSWER = 64 << 10
+_LABELS = {"app.kubernetes.io/managed-by": "pinfold"}  # the chart's admission policies require and select it
 _RBAC_HINT = "grant the service account `create` on pods/eviction; see `pinfold docs kubelet`"
 
 
@@ -104,7 +105,7 @@ def _encode_eviction(pod: Pod) -> bytes:
         {
             "apiVersion": "policy/v1",
             "kind": "Eviction",
-            "metadata": {"name": pod.name, "namespace": pod.namespace},
+            "metadata": {"name": pod.name, "namespace": pod.namespace, "labels": _LABELS},
             "deleteOptions": {"preconditions": {"uid": pod.uid}},
         }
     ).encode()

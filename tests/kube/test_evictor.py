@@ -53,7 +53,7 @@ def test_an_eviction_names_the_pod_and_its_uid() -> None:
         assert asked.body == {
             "apiVersion": "policy/v1",
             "kind": "Eviction",
-            "metadata": {"name": "web-1", "namespace": "shop"},
+            "metadata": {"name": "web-1", "namespace": "shop", "labels": {"app.kubernetes.io/managed-by": "pinfold"}},
             "deleteOptions": {"preconditions": {"uid": "u-1"}},
         }
 

@@ -1,4 +1,4 @@
-{{/* The policy for a ServiceAccount, given its `account` name, its `namespace`, optional `annotations`, and whether it withdraws `tokens`. */}}
+{{/* The policy for a ServiceAccount, given its `account` name, its `namespace`, optional `annotations`, whether it withdraws `tokens`, and whether it may request an `eviction`. */}}
 {{- define "pinfold.ownNodePolicy" -}}
 # Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, its
 # NodeResourceTopology object, and the removal of its startup taint. A pod's token names its node (Kubernetes 1.30 or later);
@@ -18,6 +18,9 @@ spec:
       {{- if .tokens }}
       - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes/status]}
       {{- end }}
+      {{- if .eviction }}
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods/eviction]}
+      {{- end }}
       - apiGroups: [topology.node.k8s.io]
         apiVersions: ["*"]
         operations: [CREATE, UPDATE, DELETE]
@@ -35,7 +38,12 @@ spec:
     - {name: after, expression: 'object.metadata.?annotations.orValue({})'}
   validations:
     - message: the agent may change objects of its own node only
-      expression: variables.node == variables.target
+      expression: {{ if .eviction }}variables.resource == "pods/eviction" || {{ end }}variables.node == variables.target
+    {{- if .eviction }}
+    - message: the agent may send no Eviction without the label that pinfold-own-node-evictions selects
+      expression: >
+        variables.resource != "pods/eviction" || object.metadata.?labels[?"app.kubernetes.io/managed-by"].orValue("") == "pinfold"
+    {{- end }}
     - message: the agent may change nothing of a pod but its own annotations
       expression: >
         variables.resource != "pods" || (dyn(object).spec == dyn(oldObject).spec

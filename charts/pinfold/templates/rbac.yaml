@@ -41,7 +41,7 @@ rules:
   - {apiGroups: [""], resources: [namespaces], verbs: [list]} # and the label that enables it
   {{- end }}
   {{- if $used.eviction }}
-  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]} # enforcement.eviction; cannot be limited to a node
+  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]} # enforcement.eviction
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -22,7 +22,7 @@ from agent.fleet.status import (
 from agent.model.cpuset import CPUSet, node_mask, union
 from agent.model.derived import IncrementalCache, reuse_equal_values
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
-from agent.model.pod import Pod, QOSClass, ResourceList
+from agent.model.pod import MEMORY, Pod, QOSClass, ResourceList
 from agent.model.problems import ProblemKind
 from agent.model.state import Grants, PodPhase, PodRecord, State, nodes_of
 from agent.policy.admission.placements import placements
@@ -34,6 +34,7 @@ from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.memorymanager.widened import add_mark
+from agent.policy.peak import sum_blocks
 from agent.policy.pods.qos import pod_qos
 from agent.policy.preferences import describe_unmet
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
@@ -210,6 +211,7 @@ def _describe_pod_allocation(
             each.assigned or CPUSet(),
             CPUSet(each.mems or 0),
             str(verdicts[each.container].outcome) if each.container in verdicts else "",
+            sum_blocks(grants.memory.entries.get(pod.uid, {}).get(each.container, ()))[MEMORY],
         )
         for each in placements(grants, pod, managers.gates)
     )
@@ -218,4 +220,6 @@ def _describe_pod_allocation(
     memory_nodes = union(
         [CPUSet(nodes_of(charged_blocks(grants.memory, pod.uid))), *(each.memory_nodes for each in containers)]
     )
-    return PodPinning(PodState.UNKNOWN, "", cpus, CPUSet(cpu_nodes), memory_nodes, containers)
+    is_pod_level = pod.uid in grants.cpu.pod_entries or pod.uid in grants.memory.pod_entries
+    pod_bytes = sum_blocks(grants.memory.pod_entries.get(pod.uid, ()))[MEMORY]
+    return PodPinning(PodState.UNKNOWN, "", cpus, CPUSet(cpu_nodes), memory_nodes, containers, is_pod_level, pod_bytes)

@@ -52,6 +52,7 @@ class ContainerPinning:
     cpus: CPUSet
     memory_nodes: CPUSet
     enforcement: str  # the result of verifying its cgroup; "" if the container is not running
+    memory_bytes: int = 0  # of pinned memory, without hugepages
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,8 @@ class PodPinning:
     cpu_nodes: CPUSet = field(default_factory=CPUSet)  # the NUMA nodes of `cpus`
     memory_nodes: CPUSet = field(default_factory=CPUSet)
     containers: tuple[ContainerPinning, ...] = ()
+    is_pod_level: bool = False  # whether it has a pod-level allocation
+    memory_bytes: int = 0  # of that allocation, without hugepages
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +99,16 @@ def encode_pinning(pinning: PodPinning) -> dict[str, Any]:
                 "cpus": str(each.cpus),
                 "memoryNodes": str(each.memory_nodes),
                 "enforcement": each.enforcement,
+                **_omit_unset(memoryBytes=each.memory_bytes),
             }
             for each in pinning.containers
         ],
+        **_omit_unset(podLevel=pinning.is_pod_level, memoryBytes=pinning.memory_bytes),
     }
+
+
+def _omit_unset(**fields: int) -> dict[str, int]:
+    return {name: value for name, value in fields.items() if value}
 
 
 def encode_pod_status(uid: str, pinning: PodPinning) -> str:
@@ -116,6 +125,15 @@ def decode_pod_status(annotation: str, uid: str) -> PodPinning | None:
     return _decode_pinning(root) if root["uid"].text() == uid else None
 
 
+def _decode_memory_bytes(parent: Field) -> int:
+    size = parent.get("memoryBytes")
+    if size.value is None:
+        return 0
+    if not 0 <= size.number() < 2**63:
+        raise size.error("is not a number of bytes")
+    return int(size.number())
+
+
 def _decode_pinning(root: Field) -> PodPinning:
     containers = (
         ContainerPinning(
@@ -123,12 +141,20 @@ def _decode_pinning(root: Field) -> PodPinning:
             each["cpus"].decoded(decode_set),
             each["memoryNodes"].decoded(decode_set),
             each["enforcement"].text(),
+            _decode_memory_bytes(each),
         )
         for each in root["containers"].elements()
     )
     cpus, cpu_nodes, memory_nodes = (root[key].decoded(decode_set) for key in ("cpus", "cpuNodes", "memoryNodes"))
     return PodPinning(
-        _decode_enum(PodState, root["state"]), root["reason"].text(), cpus, cpu_nodes, memory_nodes, tuple(containers)
+        _decode_enum(PodState, root["state"]),
+        root["reason"].text(),
+        cpus,
+        cpu_nodes,
+        memory_nodes,
+        tuple(containers),
+        bool(root.get("podLevel").boolean()),
+        _decode_memory_bytes(root),
     )
 
 

@@ -1,4 +1,4 @@
-"""The commands of `kubectl pinfold`: nodes, pods and fit."""
+"""The commands of `kubectl pinfold`: nodes, pods, fit and wait."""
 
 from __future__ import annotations
 
@@ -36,9 +36,11 @@ from agent.fleet.output import (
     build_pod_output,
     format_fit_summary,
 )
+from agent.fleet.pinned_size import find_obstacle
 from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
+from agent.formats.parsing.go_durations import duration
 from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import DecodedTemplateFile
 from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
@@ -63,6 +65,7 @@ _KUBECTL_FLAGS = {
     **dict.fromkeys(("certificate-authority", "client-certificate", "client-key", "tls-server-name"), ("", "")),
     **dict.fromkeys(("cache-dir", "kuberc", "vmodule", "log-flush-frequency", "profile", "profile-output"), ("", "")),
 }
+_POLL_SECONDS = 0.5
 _KUBECTL_SWITCHES = ("insecure-skip-tls-verify", "disable-compression", "match-server-version", "warnings-as-errors")
 
 
@@ -71,6 +74,13 @@ class NotFoundError(AgentError):
 
     exit_status = 1
     hint = "check the name, the namespace and the selectors"
+
+
+class NotPinnedError(AgentError):
+    """A pod's size is not known to be pinned."""
+
+    exit_status = 1
+    hint = "`kubectl describe pod` shows the pod's Events; see `pinfold docs resize`"
 
 
 @dataclass
@@ -131,7 +141,7 @@ def _add_global_options(function: _F) -> _F:
             "-n",
             "--namespace",
             metavar="NAME",
-            help="The namespace for the `pods` command.  [default: from the context]",
+            help="The namespace for `pods` and `wait`.  [default: from the context]",
             **own,
         ),
         *(
@@ -335,6 +345,49 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     if not all(each.all_replicas_fit for each in fits):
         return 1
     return BadInputError.exit_status if any(file.has_unchecked_requests for file in unchecked) else 0
+
+
+@cli.command()
+@click.argument("name")
+@click.option(
+    "--for",
+    "resource",
+    type=click.Choice(["cpus", "memory"]),
+    default="cpus",
+    show_default=True,
+    help="What the pod must have: exclusive CPUs, or pinned memory. If it has both, both must have the new size.",
+)
+@click.option(
+    "--timeout", default="60s", metavar="DURATION", show_default=True, help="How long to wait; 0s checks once."
+)
+@_add_global_options
+@click.pass_obj
+def wait(session: Session, name: str, resource: str, timeout: str) -> None:
+    """Wait until the size in a pod's spec is pinned, for example after a resize.
+
+    The exit status is 0 only if the kubelet has applied that size, and the node's agent has verified it in the kernel.
+    The command needs only permission to list the pods of the namespace.
+
+    \b
+    Examples:
+      kubectl pinfold wait db
+      kubectl pinfold wait web --for memory --timeout 2m
+    """
+    if (seconds := duration(timeout)) is None:
+        raise click.BadParameter(f"{timeout!r} is not a duration; write 30s or 2m", param_hint="--timeout")
+    deadline = time.monotonic() + seconds
+    (name,) = _strip_kind_prefix([name], "pod", "pods", "po")
+    namespace = session.namespace or session.kubectl.namespace
+    while True:
+        found = list(session.kubectl.list(PODS, namespace=namespace, field_selector=f"metadata.name={name}"))
+        _raise_if_not_found([name], map(decode_object_name, found), "pods", f" in namespace {namespace}")
+        obstacle = find_obstacle(found[0], needs_cpus=resource == "cpus")
+        if obstacle is None:
+            print_line(f"pod/{name} pinned")
+            return
+        if obstacle.is_final or time.monotonic() >= deadline:
+            raise NotPinnedError(f"pod {namespace}/{name} is not pinned at its requested size: {obstacle.reason}")
+        time.sleep(_POLL_SECONDS)
 
 
 def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:

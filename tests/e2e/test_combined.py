@@ -225,9 +225,9 @@ class Mix:
     def _follow_resize_guide(self, pods) -> None:
         """Run the guide's commands for the pods whose resize waits. `_compare` has checked their annotations."""
         reasons = {name: each.annotations.get(SHORTAGE_ANNOTATION) for name, each in pods.items()}
-        wait, list_pods = bash_blocks("resize.md", "Detect a resize that is not pinned")
+        print_reason, list_pods = bash_blocks("resize.md", "Detect a resize that is not pinned")
         for name in filter(reasons.get, reasons):
-            printed = self._cluster.run("bash", "-ec", wait.replace("pod/pinned", f"pod/{name}"))
+            printed = self._cluster.run("bash", "-ec", print_reason.replace("pod/pinned", f"pod/{name}"))
             assert printed.split()[-1] == reasons[name]
             assert f"default/{name}" in self._cluster.run("bash", "-ec", list_pods).split()
             self.seen["shortages"] += 1

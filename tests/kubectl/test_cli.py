@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,6 +27,7 @@ from tests.support.agents import PATIENCE_SECONDS, pod_text
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed
 from tests.support.terminal import in_terminal, too_wide
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -246,3 +248,35 @@ def test_fit_shows_the_other_workloads_if_one_cannot_be_checked(user, version, k
     done = user.kubectl("pinfold", "fit", "-f", "-", "-o", "name", stdin=f"{pod_text('big', '4')}\n---\n{unknown}")
     assert (done.returncode, done.stdout) == (status, "node/n2\n")
     assert done.stderr.splitlines()[-1].startswith("not checked: standard input:")
+
+
+def test_wait_command_returns_once_the_new_size_is_pinned_and_reads_only_the_pod(server: APIServer, user: User) -> None:
+    worker = Worker(small(), named("db", guaranteed("2")))
+    before = worker.pod("db")
+    worker.run(named("db", guaranteed("3")))
+    server.objects["pods"] = [before | {"spec": worker.pod("db")["spec"]}]
+    done = user.kubectl("pinfold", "wait", "db", "--timeout=0s")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "pod default/db is not pinned at its requested size: the agent has not reported" in done.stderr
+    with ThreadPoolExecutor(1) as thread:
+        asked = len(server.requests)
+        waiting = thread.submit(output, user, "wait", "pod/db")
+        wait_until(lambda: len(server.requests) > asked + 1)
+        server.objects["pods"] = [worker.pod("db")]
+        assert waiting.result() == "pod/db pinned\n"
+    assert {each.path for each in server.requests} == {"/api/v1/namespaces/default/pods"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        ("wait gone", 1, "pods gone not found in namespace default"),
+        ("wait web -n team --timeout=1h", 1, "requests no exclusive CPUs: QoS class BestEffort"),
+        ("wait db --timeout=30", 2, "write 30s or 2m"),
+    ],
+)
+def test_wait_command_fails_at_once_if_waiting_cannot_help(
+    user: User, arguments: str, status: int, message: str
+) -> None:
+    done = user.kubectl("pinfold", *arguments.split())
+    assert (done.returncode, message in done.stderr) == (status, True)

@@ -608,8 +608,9 @@ class EvictionSection(Section):
     """How long a pod may run without its requested exclusive CPUs or memory before it is evicted."""
     intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
     """The minimum interval between evictions on this node."""
-    resizes: bool = False
-    """Whether to also evict a pod whose increase has waited for `afterSeconds`, if this node can pin its replacement now.
+    resizes: bool | Literal["always"] = False
+    """Whether to also evict a pod whose increase has waited for `afterSeconds`: with `true`, if this node can pin its
+    replacement now, and with `always`, if it could when empty. `always` also evicts a pod that is misaligned across NUMA nodes.
     See `pinfold docs kubelet`."""
 
 

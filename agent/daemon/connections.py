@@ -16,7 +16,7 @@ from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.model.problems import Problem
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
@@ -63,3 +63,4 @@ class LoopOutputs:
     # by the name of a part: returns its problems that do not affect readiness
     problem_sources: Mapping[str, Callable[[], Sequence[Problem]]] = field(default_factory=dict)
     page: str = ""  # the URL of the status page
+    describe_replacement: Callable[[PodRecord], str] = lambda record: ""  # for the Event of a pod that waits

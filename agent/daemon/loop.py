@@ -40,7 +40,7 @@ from agent.errors import AgentError
 from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.problems import Problem
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.interference import NodeInterference
@@ -331,7 +331,8 @@ class Daemon:
         if has_decided:
             self._features.after_decision(self._state_manager.snapshot, self._status.seen)
         with self._problems.catching_errors("decision"):
-            self._recorder.emit_pod_events(self._gate.reported.created if self._gate is not None else frozenset())
+            created = self._gate.reported.created if self._gate is not None else frozenset()
+            self._recorder.emit_pod_events(created, self._describe_replacement)
         self._status.check_containers(resync=resync, all_sources_synced=self._has_adopted)
         self._publish()
         if has_decided:
@@ -413,6 +414,9 @@ class Daemon:
             except StateWriteError:
                 self._enforcement.invalidate_cache()  # only another pass finds these results again
                 raise
+
+    def _describe_replacement(self, record: PodRecord) -> str:
+        return self._features.call("evictions", "events", self._outputs.describe_replacement, record) or ""
 
     def _publish(self) -> None:
         """Publish PodResources, which depends on no feature, and then the view for the status, the metrics and the reports."""

@@ -46,7 +46,7 @@ from agent.daemon.publish.report import build_remote_sinks, build_reporter, show
 from agent.daemon.publish.startup_taint import StartupTaint
 from agent.daemon.servers import AgentServers, bind_http
 from agent.log import log_event
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 from agent.node.other_managers import find_conflicting_programs
 from agent.node.service_manager import from_environment
@@ -56,6 +56,7 @@ from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.last_failure import clear_failure
 from agent.node.state.store import StateStore
+from agent.policy.dry_run.replacement import describe_replacement_without_eviction
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
@@ -172,6 +173,19 @@ def run(
             with connect_to_runtime(config, watch.kubelet) as runtime:
                 return widen_stored_cpusets(config, state, runtime, CgroupAccess())
 
+        evictions = None
+        if enforces and config.enforcement.eviction is not None:
+            from agent.daemon.enforce.unplaced_pods import start_evictions
+
+            evictions = start_evictions(
+                config, counters, announce, inbox.notify, health_checks.is_ready, lambda: state_manager.rejected, stack
+            )
+
+        def describe_replacement(record: PodRecord) -> str:
+            if evictions is None:
+                return describe_replacement_without_eviction(record)
+            return evictions.describe_replacement(state_manager.state, state_manager.rules, record)
+
         def start_features() -> Iterator[Feature]:
             """Yield the configured features, in the order in which the loop calls them."""
             if config.sources.has_kubelet_source:
@@ -183,18 +197,8 @@ def run(
                 yield claims
                 if enforces and (sandboxes := start_sandbox_updater(config.enforcement, on_cgroups_changed, stack)):
                     yield sandboxes
-            if enforces and config.enforcement.eviction is not None:
-                from agent.daemon.enforce.unplaced_pods import start_evictions
-
-                yield start_evictions(
-                    config,
-                    counters,
-                    announce,
-                    inbox.notify,
-                    health_checks.is_ready,
-                    lambda: state_manager.rejected,
-                    stack,
-                )
+            if evictions is not None:
+                yield evictions
             yield serving.tokens
             yield PinWatch(state_manager, enforcement)
             yield ExecKillWatch(enforcement)
@@ -238,6 +242,7 @@ def run(
             kubelet_files=_build_kubelet_files_writer(config) if enforces else None,
             decision_log=_build_decision_log(config),
             announce=announce,
+            describe_replacement=describe_replacement,
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             after_release=complete_release,

@@ -11,15 +11,16 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
-from agent.config.schema import Config
+from agent.config.schema import Config, EvictionSection
 from agent.daemon.decide.state import NodeRules, Snapshot
 from agent.daemon.features import Feature
 from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from agent.log import log_event
 from agent.model.pod import Pod
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.policy.dry_run.remedies import RemedyFinder
+from agent.policy.dry_run.replacement import decide_eviction, describe_replacement, is_too_large
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import (
     EvictionRule,
@@ -34,7 +35,7 @@ from agent.serve.series import Counters
 from agent.setup.sources import resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
-_FOR_RESIZE = "EvictedForResize"
+_UNPLACED = "EvictedUnplaced"
 _REPEAT_SECONDS = 3600.0  # after an eviction for a resize, the workload's newer pods are exempt for this long
 _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed
 
@@ -78,6 +79,7 @@ class EvictionScheduler(Feature):
         self._leaving: Pod | None = None  # it was evicted for a resize, and has not terminated yet
         self._resizes_due = clock()
         self._passed_over: set[str] = set()  # UIDs of the pods whose trials have failed, until all others are tried
+        self._seen = Observation()  # the last one
 
     def submit_result(self, result: EvictionResult) -> None:
         """Queue the result of an eviction for the next `update` call to process."""
@@ -94,49 +96,57 @@ class EvictionScheduler(Feature):
         now = self._clock()
         while not self._results.empty():
             self._record_result(self._results.get(), now)
-        outgrown: set[str] = set()
-        if self._rule.resizes and rules is not None:
-            self._follow_evicted_pods(state, now, observation.now_seconds)
-            outgrown = find_outgrown_pods(rules.managers, state, self._evicted_seconds)
+        self._seen = observation
+        self._follow_evicted_pods(state, now, observation.now_seconds)
+        outgrown = self._find_outgrown_pods(state, rules)
         self._since = waiting_since(self._since, state, observation, ready=ready, now=now, outgrown=outgrown)
         for uid in self._failures.keys() - state.pods.keys():
             del self._failures[uid], self._not_before[uid]
         if self._in_flight is not None or now < self._due:
             return
-        candidates = outgrown - self._passed_over if now >= self._resizes_due else set()
-        pod = next_eviction(
-            state, observation, self._since, self._not_before, now, self._rule.after_seconds, candidates
-        )
+        candidates = outgrown if now >= self._resizes_due else set()
+        untried = {uid: since for uid, since in self._since.items() if uid not in self._passed_over}
+        pod = next_eviction(state, observation, untried, self._not_before, now, self._rule.after_seconds, candidates)
         if pod is None:
             self._passed_over.clear()
             return
-        record = state.pods[pod.uid]
-        if record.unplaced is not None:
-            message = f"unplaced on this node for {now - self._since[pod.uid]:.0f} s: {record.unplaced.message}"
-            self._in_flight = PodEvent(pod, "EvictedUnplaced", message, warning=True)
-        elif rules is not None and self._replacement_fits(rules, state, observation, pod.uid):
-            message = "the new size cannot be pinned in place, but a new pod of that size fits this node"
-            self._in_flight = PodEvent(pod, _FOR_RESIZE, message, warning=True)
-        else:  # Starting containers wait for the loop, so the next trial belongs to the next iteration.
+        self._in_flight = event = self._decide(state, rules, state.pods[pod.uid], now - self._since[pod.uid])
+        if event is None:  # Starting containers wait for the loop, so the next trial belongs to the next iteration.
             self._since = {**self._since, pod.uid: now}
             self._passed_over.add(pod.uid)
             return
         self._passed_over.clear()
         self._requested_seconds = observation.now_seconds
         self._due = now + self._rule.interval_seconds
-        log_event(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=message)
+        log_event(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=event.message)
         self._evict(pod)
 
-    def _replacement_fits(self, rules: NodeRules, state: State, seen: Observation, uid: str) -> bool:
-        finder = RemedyFinder(
-            rules.managers,
-            rules.node,
-            state,
-            seen.devices,
-            is_paused=seen.paused,
-            rejected=self._get_rejected().values(),
-        )
-        return finder.fits_if_recreated(uid)
+    def describe_replacement(self, state: State, rules: NodeRules, record: PodRecord) -> str:
+        """Return whether and when a pod that waits is evicted, for its Event."""
+        controller = next((each.controller for each in self._seen.wanted if each.pod.uid == record.pod.uid), None)
+        if controller is None:
+            return ""
+        outgrown = self._find_outgrown_pods(state, rules)
+        return describe_replacement(self._rule, self._start_trials(state, rules), record, controller, outgrown)
+
+    def _find_outgrown_pods(self, state: State, rules: NodeRules | None) -> set[str]:
+        if not self._rule.resizes or rules is None:
+            return set()
+        return find_outgrown_pods(rules.managers, state, self._evicted_seconds, with_split=not self._rule.needs_room)
+
+    def _decide(self, state: State, rules: NodeRules | None, record: PodRecord, seconds: float) -> PodEvent | None:
+        """Return the Event for the eviction of a pod that has waited this long; None if the pod stays."""
+        trials = None if rules is None else self._start_trials(state, rules)
+        if record.unplaced is None:
+            return None if trials is None else decide_eviction(self._rule, trials, record)
+        if trials is not None and is_too_large(self._rule, trials, record):
+            return None
+        message = f"unplaced on this node for {seconds:.0f} s: {record.unplaced.message}"
+        return PodEvent(record.pod, _UNPLACED, message, warning=True)
+
+    def _start_trials(self, state: State, rules: NodeRules) -> RemedyFinder:
+        seen, rejected = self._seen, self._get_rejected().values()
+        return RemedyFinder(rules.managers, rules.node, state, seen.devices, is_paused=seen.paused, rejected=rejected)
 
     def _follow_evicted_pods(self, state: State, now: float, unix_seconds: float) -> None:
         """Forget old evictions, and give the last pod's replacement time to arrive, so that its room is not counted twice."""
@@ -167,7 +177,7 @@ class EvictionScheduler(Feature):
             again_in_seconds=f"{again:.0f}",
         )
         if result.outcome is EvictionOutcome.EVICTED and event is not None:
-            if event.reason == _FOR_RESIZE:
+            if event.reason != _UNPLACED:
                 self._evicted_seconds.setdefault(identify_workload(pod), self._requested_seconds)
                 self._leaving = pod
             self._emit_event(event)
@@ -185,6 +195,12 @@ class EvictionScheduler(Feature):
         if result.outcome is EvictionOutcome.FAILED:
             self._due = max(self._due, now + wait)
         return wait
+
+
+def build_eviction_rule(section: EvictionSection) -> EvictionRule:
+    """Return the rule for the settings of `enforcement.eviction`."""
+    needs_room = section.resizes != "always"
+    return EvictionRule(section.afterSeconds, section.intervalSeconds, bool(section.resizes), needs_room)
 
 
 def start_evictions(
@@ -208,7 +224,7 @@ def start_evictions(
         wake_loop()
 
     evictor = Evictor(HTTPClient(resolve_apiserver_connection(config)), on_result)
-    rule = EvictionRule(section.afterSeconds, section.intervalSeconds, section.resizes)
+    rule = build_eviction_rule(section)
     evictions = EvictionScheduler(
         rule, evictor.evict, counters, emit_event, is_ready=is_ready, get_rejected=get_rejected
     )

@@ -19,7 +19,7 @@ from agent.daemon.problems import ProblemReporter
 from agent.errors import AgentError
 from agent.log import ForPrograms, log_event
 from agent.model.plurals import format_count
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
@@ -27,7 +27,7 @@ from agent.policy.admission.referral import refer_to_explain
 from agent.policy.cgroups.drift import KUBELET
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.cgroups.resize_writes import DriftReview, review_drift
-from agent.policy.differences import RESIZE_REASONS
+from agent.policy.differences import RESIZE_REASONS, Reason
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
 from agent.policy.reconcile.observation import Decision, DecisionKind
@@ -38,6 +38,7 @@ from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
 _LOG_WRITE = "decision log"
+_WAIT_REASONS = ("Unplaced", *RESIZE_REASONS, Reason.MISALIGNED)  # of the Events that an eviction can follow
 WARNINGS = (
     DecisionKind.REFUSED,
     DecisionKind.UNPLACED,
@@ -93,14 +94,24 @@ class EventRecorder:
             self._resizes.record_decision(decision, time.monotonic())
             self._log_decision(decision)
 
-    def emit_pod_events(self, created_pod_uids: frozenset[str]) -> None:
+    def emit_pod_events(
+        self,
+        created_pod_uids: frozenset[str],
+        describe_replacement: Callable[[PodRecord], str],
+    ) -> None:
         """Write Events for pods that became degraded, unplaced or restored since the last call.
 
         created_pod_uids: the pods for which the runtime has begun to create a container.
+        describe_replacement: returns what replaces a pod that waits for its allocation.
         """
-        for event in self._events.update(self._state_manager.state, created_pod_uids):
-            hint = f" ({refer_to_explain(event.pod.namespaced_name)})" if event.reason in RESIZE_REASONS else ""
-            self._emit_event(replace(event, message=event.message + hint))
+        state = self._state_manager.state
+        for event in self._events.update(state, created_pod_uids):
+            message = event.message
+            if event.reason in _WAIT_REASONS and (replacement := describe_replacement(state.pods[event.pod.uid])):
+                message += f"; {replacement}"
+            if event.reason in RESIZE_REASONS:
+                message += f" ({refer_to_explain(event.pod.namespaced_name)})"
+            self._emit_event(replace(event, message=message))
 
     def record_state_repairs(self) -> None:
         """Log the automatic state repairs. If other repairs need an administrator's confirmation, fail the readiness check."""

@@ -10,6 +10,7 @@ from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import LESS_STRICT
 from agent.policy.admission.referral import refer_to_explain
 from agent.policy.differences import RESIZE_REASONS
+from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.node_fit import NodeCapacity, PodAmounts
@@ -145,6 +146,14 @@ class RemedyFinder:
         for earlier in self._rejected:
             try_admit(run, DesiredPod(earlier))
         return run.state is run.before or run.admit(pod, record.source).admitted
+
+    def fits_empty_node(self, uid: str) -> bool:
+        """Return whether a replacement with the pod's newest size would get its allocation if the node had no other pod."""
+        record = self._state.pods[uid]
+        if record.resize.state is ResizeState.INFEASIBLE:
+            return False
+        run = self._start_run(self._managers, replace(self._state, grants=fresh(self._managers), pods={}))
+        return run.admit(record.resize.desired or record.pod, record.source).admitted
 
     def _delete(self, uid: str) -> Reconciliation:
         if uid not in self._without:

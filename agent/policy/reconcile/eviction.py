@@ -12,10 +12,11 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
+from agent.model.cpuset import union_of
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.pod import INVALID_POD
-from agent.policy.differences import RESIZE_REASONS
+from agent.policy.differences import RESIZE_REASONS, Reason, list_units
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.overflow import find_missing_bytes
@@ -47,6 +48,7 @@ class EvictionRule:
     after_seconds: float  # how long a pod must be unplaced before it is evicted
     interval_seconds: float  # the minimum time between two eviction attempts
     resizes: bool = False  # whether the pods of `find_outgrown_pods` are evicted too, if their replacements fit
+    needs_room: bool = True  # whether those must fit this node now; otherwise, only if it were empty
 
 
 def identify_workload(pod: Pod) -> Workload:
@@ -55,19 +57,28 @@ def identify_workload(pod: Pod) -> Workload:
     return pod.namespace, name.rpartition("-")[0] or name
 
 
-def find_outgrown_pods(managers: Managers, state: State, evicted_seconds: Mapping[Workload, float]) -> set[str]:
+def find_outgrown_pods(
+    managers: Managers, state: State, evicted_seconds: Mapping[Workload, float], *, with_split: bool = False
+) -> set[str]:
     """Return the UIDs of the pods whose increase waits. This runs no trial, so evicting them may not help.
 
     The replacements of recently evicted pods are left out. If they start small and are resized again, evictions would never end.
 
     evicted_seconds: the Unix time of each workload's first recent eviction for a resize.
+    with_split: whether to add the pods that are misaligned across NUMA nodes. Like the kubelet, a strict policy admits
+        such a pod if no NUMA node has room for its memory, but each container fits one.
     """
     uids = set()
     for uid, record in state.pods.items():
-        if record.degraded_reason not in RESIZE_REASONS:
+        if record.degraded_reason in RESIZE_REASONS:
+            is_outgrown = _lacks_resources(managers, state, record.pod)
+        elif with_split and record.degraded_reason == Reason.MISALIGNED:
+            nodes = union_of(unit.nodes for unit in list_units(managers, state.grants, record.pod))
+            is_outgrown = nodes.bit_count() > 1
+        else:
             continue
         is_replacement = record.admitted_seconds > evicted_seconds.get(identify_workload(record.pod), inf)
-        if not is_replacement and _lacks_resources(managers, state, record.pod):
+        if is_outgrown and not is_replacement:
             uids.add(uid)
     return uids
 

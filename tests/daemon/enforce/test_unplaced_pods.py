@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from agent.config.load import ConfigError, load
-from agent.daemon.enforce.unplaced_pods import EvictionScheduler
+from agent.config.schema import EvictionSection
+from agent.daemon.enforce.unplaced_pods import EvictionScheduler, build_eviction_rule
 from agent.daemon.preflight import config_errors
 from agent.kube.evictor import EvictionOutcome, EvictionResult
 from agent.model.pod import Pod
@@ -80,16 +81,22 @@ def test_pods_are_evicted_one_after_another() -> None:
     assert [each.reason for each in bench.events] == ["EvictedUnplaced"]
 
 
+def parse_containers(text):
+    for number, size in enumerate(text.split(",")):
+        cpus, _, memory = size.partition(":")
+        yield guaranteed(cpus, memory or "64Mi", f"c{number}")
+
+
 class ResizingNode:
     """NUMA nodes with 7 and 8 allocatable CPUs. Pods are evicted after 100 s, at least 10 s apart."""
 
-    def __init__(self, steps="", *, resizes=True):
-        managers = managers_of(regular(16, numa=2, smt=1), topology_policy="single-numa-node")
+    def __init__(self, steps="", *, resizes=True, **config):
+        managers = managers_of(regular(16, numa=2, smt=1), **{"topology_policy": "single-numa-node", **config})
         self.rules = replace(rules(managers), node=capacity("cpu=15 memory=8Gi"))
         self.state = State(EPOCH, grants=fresh(managers))
-        self.now, self.sizes, self.evicted = 0, {}, []
-        rule = EvictionRule(100, 10, resizes)
-        self.scheduler = EvictionScheduler(rule, self.evict, Counters(), lambda _: None, lambda: self.now)
+        self.now, self.sizes, self.evicted, self.events = 0, {}, [], []
+        rule = build_eviction_rule(EvictionSection(afterSeconds=100, intervalSeconds=10, resizes=resizes))
+        self.scheduler = EvictionScheduler(rule, self.evict, Counters(), self.events.append, lambda: self.now)
         self.change(steps)
 
     def evict(self, victim):
@@ -97,18 +104,23 @@ class ResizingNode:
         self.scheduler.submit_result(EvictionResult(victim, EvictionOutcome.EVICTED, ""))
 
     def change(self, steps):
-        """Create, resize or delete pods, as in "db=2 db=4 db="."""
+        """Create, resize or delete pods, as in "db=2 db=4 db=". "web=1:3Gi,2:4Gi" has two containers with that memory."""
         for step in steps.split():
             name, cpus = step.split("=")
             self.sizes[name] = cpus
             self.wait(1)
 
     def wait(self, seconds):
-        """Return the pods that are evicted after this time. Those named "bare" have no controller."""
+        """Return the pods that are evicted after this time. Those named "bare" have no controller, and "running" ones run."""
         self.now += seconds
         self.evicted = []
         wanted = [
-            DesiredPod(named(name, guaranteed(cpus, "64Mi")), "apiserver", controller="" if "bare" in name else "Job")
+            DesiredPod(
+                named(name, *parse_containers(cpus)),
+                "apiserver",
+                running="c0" if "running" in name else "",
+                controller="" if "bare" in name else "Job",
+            )
             for name, cpus in self.sizes.items()
             if cpus
         ]
@@ -154,6 +166,84 @@ def test_generated_resizes_are_evicted_exactly_if_the_replacement_is_pinned():
             assert is_evicted == (bench.state.pods["db-b"].unplaced is None), seed
             outcomes.add(is_evicted)
     assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize(
+    ("steps", "evicted"),
+    [
+        pytest.param("db=2 web=5 db=3", ["db"], id="the other NUMA node is empty"),
+        pytest.param("db=6 web=2 db=8", ["db"], id="fits only the empty node"),
+        pytest.param("db=2 db=9", [], id="fits nowhere"),
+        pytest.param("running=500m running=9", [], id="a shared pod that fits nowhere"),
+        pytest.param("bare=6 web=2 bare=8", [], id="no controller"),
+        pytest.param("db=4 db=2500m", [], id="decrease"),
+        pytest.param("db=9", ["db"], id="has never started, and fits nowhere"),
+        pytest.param("running=9", [], id="runs unplaced, and fits nowhere"),
+        pytest.param("a=7 b=8 running=2", ["running"], id="runs unplaced on a full node"),
+        pytest.param("db=9 running=9", ["db"], id="behind a pod that stays"),
+    ],
+)
+def test_always_evicts_a_running_pod_only_if_the_empty_node_could_pin_it(steps, evicted):
+    bench = ResizingNode(steps, resizes="always")
+    assert [bench.wait(90), bench.wait(10)] == [[], evicted]
+
+
+def test_true_evicts_a_running_unplaced_pod_of_any_size():
+    assert ResizingNode("running=9").wait(100) == ["running"]
+
+
+PINNED_MEMORY = {"memory_policy": "Static", "topology_scope": "pod"}  # 63 and 64 GiB
+
+
+@pytest.mark.long(light=True)
+@pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
+def test_always_evicts_generated_resizes_exactly_if_the_empty_node_pins_the_new_size(policy):
+    outcomes, config = set(), {"topology_policy": policy, **PINNED_MEMORY}
+    for seed in range(60):
+        chance = Random(seed)
+        size = f"{chance.randint(3, 17)}:{chance.randint(20, 80)}Gi"
+        others = [f"bare{number}={chance.randint(1, 4)}:{chance.randint(1, 20)}Gi" for number in range(2)]
+        bench = ResizingNode(f"db=2:8Gi {' '.join(others)} db={size}", resizes="always", **config)
+        if bench.state.pods["db"].degraded:
+            is_evicted = bench.wait(100) == ["db"]
+            alone = ResizingNode(f"db={size}", **config).state.pods["db"]
+            assert is_evicted == (alone.unplaced is None and alone.degraded is None), seed
+            outcomes.add(is_evicted)
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize(
+    ("resizes", "steps", "reasons"),
+    [
+        ("always", "one=500m:60Gi two=500m:60Gi web=500m:3Gi,100m:2Gi", ["EvictedMisaligned"]),
+        (True, "one=500m:60Gi two=500m:60Gi web=500m:3Gi,100m:2Gi", []),
+        ("always", "one=500m:33Gi two=500m:33Gi one= one=500m:1Gi web=500m:50Gi,100m:30Gi", []),
+    ],
+    ids=["always", "true", "too large for any NUMA node"],
+)
+def test_always_evicts_a_pod_that_single_numa_node_has_split(resizes, steps, reasons):
+    bench = ResizingNode(steps, resizes=resizes, **PINNED_MEMORY)
+    assert bench.state.pods["web"].degraded_reason == "Misaligned"
+    bench.wait(100)
+    bench.wait(1)
+    assert [each.reason for each in bench.events] == reasons
+
+
+@pytest.mark.parametrize(
+    ("resizes", "steps", "text"),
+    [
+        (False, "db=9", "evicts the pod after 100 s, so that its controller replaces it"),
+        (False, "db=6 web=2 db=8", "recreate it yourself, or set enforcement.eviction.resizes"),
+        (True, "db=6 web=2 db=8", "evicts the pod after 100 s if this node can then pin its replacement"),
+        ("always", "db=6 web=2 db=8", "evicts the pod after 100 s, so that its controller replaces it"),
+        ("always", "db=2 db=9", "could not pin its size even if it were empty: request another size"),
+        ("always", "bare=2 bare=9", "because the pod has no controller to recreate it"),
+    ],
+)
+def test_event_of_a_waiting_pod_says_what_replaces_it(resizes, steps, text):
+    bench = ResizingNode(steps, resizes=resizes)
+    record = bench.state.pods[steps.partition("=")[0]]
+    assert bench.scheduler.describe_replacement(bench.state, bench.rules, record).endswith(text)
 
 
 def test_kept_pod_is_tried_again_only_when_its_timer_expires_again():
@@ -237,6 +327,7 @@ class APIServer:
     refusals: list[tuple[int, dict[str, str]]] = field(default_factory=list)
     evictions: list[str] = field(default_factory=list)
     events: list[tuple[str, str]] = field(default_factory=list)
+    messages: dict[str, str] = field(default_factory=dict)  # of the Events, by reason
     changes: list[tuple[str, Any]] = field(default_factory=list)
     over: threading.Event = field(default_factory=threading.Event)
 
@@ -245,6 +336,7 @@ class APIServer:
             self._evict(asked, to)
         elif asked.method == "POST":
             self.events.append((asked.body["reason"], asked.body["involvedObject"]["name"]))
+            self.messages[asked.body["reason"]] = asked.body["message"]
             to.json(asked.body, 201)
         elif asked.watch:
             to.open()
@@ -328,6 +420,7 @@ def test_agent_evicts_a_pod_that_has_outgrown_its_numa_node(tmp_path: Path) -> N
         server.changes.append(("MODIFIED", resized))
         wait_until(lambda: ("EvictedForResize", "web") in server.events)
     assert (server.evictions, server.events[0]) == (["web"], ("PinsKept", "web"))
+    assert "; pinfold evicts the pod after 0.2 s if" in server.messages["PinsKept"]
 
 
 @pytest.mark.long(light=True)

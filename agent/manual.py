@@ -19,6 +19,7 @@ ATTACHMENTS = {
     "noderesourcetopology-crd.yaml": "examples/kubernetes/noderesourcetopology-crd.yaml",
     "pod-level.yaml": "examples/pod-level/pods.yaml",
     "values.yaml": "charts/pinfold/values.yaml",
+    "values-autoscaler.yaml": "charts/pinfold/values-autoscaler.yaml",
     "node_v1.proto": "agent/proto/node_v1.proto",
     "podresources_v1.proto": "agent/proto/podresources_v1.proto",
     "queues_v1.proto": "agent/proto/queues_v1.proto",

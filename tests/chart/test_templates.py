@@ -22,6 +22,7 @@ from agent.setup.kubelet.devices import upstream_socket
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT
 from tests.chart.helm import helm_with_cluster, objects_by_name
 from tests.chart.rendering import config, host_path, pod, rendered
+from tests.docs.pages import fenced
 from tests.e2e import packages
 
 __all__ = ["rendered"]  # a fixture
@@ -123,6 +124,20 @@ def test_status_reporting_requires_noderesourcetopology_reporting(rendered):
 def test_eviction_permission_is_granted_only_if_a_node_pool_enables_eviction(rendered):
     evicting = rendered({"pools": {"a": {"config": {"enforcement": {"eviction": {}}}}}})
     assert granted_permissions(evicting) - granted_permissions(rendered({})) == {"create pods/eviction"}
+    policy = {f"ValidatingAdmissionPolicy{kind}/pinfold-own-node-evictions" for kind in ("", "Binding")}
+    assert (policy <= evicting.keys(), policy & rendered({}).keys()) == (True, set())
+
+
+def test_values_for_an_autoscaler_add_spreading_and_eviction_to_the_defaults_and_to_the_guide(rendered):
+    guide = yaml.safe_load(fenced(ROOT / "docs/guides/two-sockets.md", "yaml")[0])
+    for values in {}, guide:
+        before = config(rendered(values))
+        after = config(rendered(values, f"--values={CHART}/values-autoscaler.yaml"))
+        assert (before.enforcement.eviction, after.enforcement.eviction.resizes) == (None, "always")
+        assert after.topologyManagerPolicyOptions == {"numa-allocation-strategy": "least-allocated"}
+        others = {"topologyManagerPolicyOptions": True, "enforcement": {"eviction"}}
+        assert after.model_dump(exclude=others) == before.model_dump(exclude=others)
+        assert build_local_rules(after, ROOT / "fixtures/sysfs/two-socket-smt").managers.aligned
 
 
 @pytest.mark.parametrize("tolerations", [None, [], [{"key": "dedicated", "operator": "Exists"}]], ids=str)

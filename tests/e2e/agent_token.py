@@ -27,4 +27,4 @@ class AgentToken:
                 f"{self._server}/{base}/{path}?dryRun=All&fieldManager=pinfold",
             )
         )
-        return response["message"].rpartition("the agent may ")[2] if response["kind"] == "Status" else ""
+        return response.get("message", "").rpartition("the agent may ")[2] if response["kind"] == "Status" else ""

@@ -1,0 +1,142 @@
+"""An autoscaler's requests, with the values of its guide: from a resize that does not fit to a pinned replacement."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from agent.model.occupancy import SHORTAGE_ANNOTATION, STATUS_ANNOTATION
+from tests.e2e.agent_token import AgentToken
+from tests.e2e.api import PODS
+from tests.e2e.cluster import NODE
+from tests.e2e.kubectl_plugin import plugin
+from tests.e2e.node import POLLING, allowed_cpus
+from tests.e2e.workloads import ONE_CPU, assert_pinned, pod, resize
+from tests.support.waiting import wait_for_value, wait_until
+from tests.systemd.document import bash_blocks
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+# With pinned memory, a pod in the shared pool has an allocation that it can outgrow, even on a machine with two CPUs.
+VALUES = {
+    "config": {
+        "memoryManagerPolicy": "Static",
+        "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100Mi"}}],
+        "enforcement": {"periodSeconds": 1, "eviction": {"afterSeconds": 5, "intervalSeconds": 1}},
+    },
+    "rollout": {"minReadySeconds": 0},
+}
+HALF_A_CPU = {"limits": {"cpu": "500m", "memory": "64Mi"}}
+AS_VIEWER = "--as=viewer"
+
+
+@pytest.fixture
+def autoscaled(cluster, guide):
+    """The guide's release with short timers, and a user who can only view the default namespace."""
+    (block,) = bash_blocks("autoscaler.md", "1. Add the values")
+    cluster.kubectl("create", "rolebinding", "viewer", "--clusterrole=view", "--user=viewer")
+    try:
+        (guide.clone / "test-values.json").write_text(json.dumps(VALUES))
+        guide.run([block.replace(" -f ", " -f test-values.json -f ")])
+        cluster.wait_for_agent()
+        yield
+    finally:
+        cluster.kubectl("delete", "rolebinding/viewer", "replicaset/db", "pdb/db", "--ignore-not-found")
+        cluster.kubectl("delete", "pods", "--all", "--grace-period=1")  # their pinned memory would need a repair
+        cluster.restore_release()
+
+
+def replica_set(resources):
+    template = {"metadata": {"labels": {"app": "db"}}, "spec": pod("", resources)["spec"]}
+    spec = {"selector": {"matchLabels": {"app": "db"}}, "template": template}
+    return {"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "db"}, "spec": spec}
+
+
+def wait_for_replica(cluster, phase, earlier=""):
+    def find():
+        pods = cluster.read(f"{PODS}?labelSelector=app=db&fieldSelector=status.phase={phase}")["items"]
+        return next((each["metadata"]["name"] for each in pods if each["metadata"]["name"] != earlier), None)
+
+    return wait_until(find, "a new pod of the ReplicaSet", **POLLING)
+
+
+def recommend_one_cpu(cluster, name):
+    """Send the updater's two patches. The new template stands for the admission controller."""
+    paths = [f"/spec/containers/0/resources/{kind}/cpu" for kind in ("requests", "limits")]
+    patch = json.dumps([{"op": "add", "path": path, "value": "1"} for path in paths])
+    cluster.kubectl("patch", "pod", name, "--subresource=resize", "--type=json", "-p", patch)
+    cluster.kubectl("annotate", "pod", name, "vpaInPlaceUpdated=true")
+    cluster.apply(replica_set(ONE_CPU))
+
+
+def wait_for_event(cluster, name, reason):
+    path = f"/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={name},reason={reason}"
+    return wait_until(lambda: cluster.read(path)["items"], f"the Event {reason}", **POLLING)[0]["message"]
+
+
+def run_for_pod(cluster, block, name):
+    path = f"PATH={Path(sys.executable).parent}{os.pathsep}$PATH"
+    return cluster.run("bash", "-ec", f"{path}; {block.replace(' pinned ', f' {name} ')}")
+
+
+def check_that_agent_evicts_only_on_its_node(cluster, own):
+    def deny(name, labels):
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "labels": labels}}
+        return token.denial("POST", f"pods/{name}/eviction", eviction, "json")
+
+    token, labels = AgentToken(cluster, NODE), {"app.kubernetes.io/managed-by": "pinfold"}
+    cluster.apply(pod("elsewhere", nodeSelector={"no-such-label": "true"}))
+    wait_for_value(lambda: deny("elsewhere", labels), "evict pods of its own node only", **POLLING)
+    assert deny("elsewhere", {}).startswith("send no Eviction without the label")
+    assert deny(own, labels) == ""
+
+
+def check_that_annotations_are_corrected(cluster, name):
+    def read():
+        return cluster.pod(name)["metadata"]["annotations"]
+
+    before = read()
+    cluster.kubectl("annotate", "pod", name, f"{STATUS_ANNOTATION}-", f"{SHORTAGE_ANNOTATION}=PinsKept")
+    wait_for_value(read, before, timeout=60, interval=0.5)
+
+
+def test_resize_that_does_not_fit_ends_in_a_pinned_replacement(cluster, autoscaled):
+    cluster.start(pod("holder", {"limits": {"cpu": str(len(cluster.cpus) - 1), "memory": "64Mi"}}))
+    cluster.apply(replica_set(HALF_A_CPU))
+    cluster.kubectl("create", "pdb", "db", "--selector=app=db", "--min-available=1")
+    first = wait_for_replica(cluster, "Running")
+    cluster.wait("condition=Ready", f"pod/{first}")
+
+    recommend_one_cpu(cluster, first)
+    assert "pinfold evicts the pod after 5 s, so that" in wait_for_event(cluster, first, "ResizeDoesNotFit")
+    assert "is not pinned at its requested size" in plugin(cluster, "wait", first, "--timeout=1s", AS_VIEWER)
+    wait_until(lambda: cluster.metric('pinfold_evictions_total{outcome="refused"}'), "the budget's refusal", **POLLING)
+    assert "deletionTimestamp" not in cluster.pod(first)["metadata"]
+    cluster.kubectl("delete", "pdb", "db")
+    wait_for_event(cluster, first, "EvictedForResize")
+
+    second = wait_for_replica(cluster, "Pending")  # the cluster has no other node, so it never starts
+    wait_for_event(cluster, second, "EvictedUnplaced")
+    resize(cluster, "500m", "holder")
+    third = wait_for_replica(cluster, "Running", first)
+    (wait,) = bash_blocks("resize.md", "Wait until the new size is pinned")
+    assert run_for_pod(cluster, f"{wait.strip()} {AS_VIEWER}", third) == f"pod/{third} pinned\n"
+    cpus = assert_pinned(cluster.first_cpus(third))
+    (read_cpus,) = bash_blocks("resize.md", "Read the CPUs in a container")
+    assert allowed_cpus(run_for_pod(cluster, read_cpus, third)) == cpus == cluster.affinity(cluster.pid(third))
+    effective = cluster.kubectl("exec", third, "--", "cat", "/sys/fs/cgroup/cpuset/cpuset.effective_cpus")
+    assert effective.strip() == str(cpus)
+
+    memory = {"requests": {"memory": "96Mi"}, "limits": {"memory": "96Mi"}}
+    patch = json.dumps({"spec": {"containers": [{"name": "main", "resources": memory}]}})
+    cluster.kubectl("patch", "pod", third, "--subresource=resize", "-p", patch)
+    assert plugin(cluster, "wait", third, AS_VIEWER) == f"pod/{third} pinned\n"
+    limit = cluster.kubectl("exec", third, "--", "cat", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+    assert int(limit) == 96 << 20
+
+    check_that_annotations_are_corrected(cluster, third)
+    check_that_agent_evicts_only_on_its_node(cluster, third)

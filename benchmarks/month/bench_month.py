@@ -1,4 +1,7 @@
-"""What the pods of three ordinary nodes get in 16 months each, with the guide's values, and without its spreading."""
+"""What the pods of three ordinary nodes get in 16 months each, with the guide's values, and without its spreading.
+
+The rows of `benchmarks.month.daily` follow.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from pathlib import Path
 from agent.config.schema import Config
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.row import Reference, Row, Target
+from benchmarks.month.daily import daily_rows
 from benchmarks.month.node import Node, read_guide_config
 from benchmarks.month.pods import Kind
 from benchmarks.month.tally import Tally
@@ -53,6 +57,7 @@ def rows(scale: Scale) -> Iterator[Row]:
             reference = Reference("packed", Figure.of([compute(packed)]))
             target = Target(f"at most {limit} %", "p50", limit)
             yield Row(f"{profile.name}, all months: {what}", Figure.of([compute(spread)]), "%", reference, target)
+    yield from daily_rows(scale)
 
 
 def _compute_unpinned_percent(months: Sequence[Tally]) -> float:

@@ -5,9 +5,10 @@ The agent's process is left out, and so is the time that it needs to react.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 import yaml
 
@@ -36,29 +37,36 @@ from agent.policy.reconcile.holding import WAIT, container_start_delay_reason
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from benchmarks.month.pages import NODE_MIB, count_free_mib, place_pages
-from benchmarks.month.pods import APP, Kind, Pod
+from benchmarks.month.pods import APP, GIB, Kind, Pod, Size
 from tests.docs.pages import ROOT, fenced
 from tests.policy.cpu_machines import regular
 
 MACHINE = Machine(
     regular(64, sockets=2, numa=2, smt=2, cache_cores=8), {node: {MEMORY: NODE_MIB << 20} for node in (0, 1)}, {}
 )
+NUMA_NODE = Size(30_000, NODE_MIB - 2 * GIB)  # what one can allocate with the values of the guide
 _MOST_PASSES = 8  # each migration of pages can let further pods be confined
 
 
-def read_guide_config() -> Config:
+def read_guide_values() -> Mapping[str, Any]:
     """Return the values of the guide for two sockets, with the first core of each of this machine's sockets reserved."""
     values = yaml.safe_load(fenced(ROOT / "docs/guides/two-sockets.md", "yaml")[0])["config"]
-    return Config.model_validate({**values, "reservedSystemCPUs": "0,32,16,48"})
+    return {**values, "reservedSystemCPUs": "0,32,16,48"}
+
+
+def read_guide_config() -> Config:
+    return Config.model_validate(read_guide_values())
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
     """What holds on the node from one change to the next."""
 
-    databases: int = 0  # that run
-    pinned_databases: int = 0  # with all their CPUs and memory on one NUMA node
+    databases: int = 0
+    pinned_databases: int = 0  # with all their CPUs, and any pinned memory, on one NUMA node
     alerts: frozenset[str] = frozenset()  # those whose expression is true
+    down_databases: int = 0
+    down_hours: float | None = None  # for how long a replica has been down, at most; None if all run
 
 
 class Node:
@@ -68,7 +76,9 @@ class Node:
     """
 
     def __init__(self, config: Config, scratch: Path) -> None:
-        self.rules = build_rules(MACHINE, config)
+        self.config, self.rules = config, build_rules(MACHINE, config)
+        self.clock: Callable[[], float] = lambda: self.state.generation + 1  # in seconds
+        self.seen = Observation()  # the inputs of the last decision
         empty = State(EMPTY_STATE.epoch, policy=self.rules.policy, grants=fresh(self.rules.managers))
         self._snapshot = Snapshot(empty, self.rules, Mode.RUNNING)
         self.homes: Mapping[str, int] = {}  # the NUMA node of each confined pod, by UID
@@ -84,6 +94,10 @@ class Node:
     @property
     def state(self) -> State:
         return self._snapshot.state
+
+    @property
+    def has_marked_pods(self) -> bool:
+        return any(record.unplaced or record.degraded for record in self.state.pods.values())
 
     def update(self, pod: Pod) -> None:
         """Report a new or changed pod."""
@@ -114,14 +128,14 @@ class Node:
             if self._unconfined == before:
                 break
         self._sample_shortages(target, running)
-        databases = [pod for pod in running if pod.kind is Kind.DATABASE]
+        databases = [pod for pod in running if pod.kind is Kind.DATABASE and not pod.is_ending]
         return Condition(len(databases), sum(map(self._is_pinned, databases)), self._find_alerts())
 
     def _decide(self) -> None:
         managers, wanted = self.rules.managers, tuple(self._desired.values())
         scope = self._unchanged.select_pods_to_reconcile(managers, self.state, wanted)
-        seen = Observation(wanted, now_seconds=self.state.generation + 1, cgroups_seen=True, scope=scope)
-        plan = decide(managers, self.rules.node, self.state, seen, {}, amounts=self._amounts)
+        self.seen = Observation(wanted, now_seconds=self.clock(), cgroups_seen=True, scope=scope)
+        plan = decide(managers, self.rules.node, self.state, self.seen, {}, amounts=self._amounts)
         self._snapshot = replace(self._snapshot, state=plan.state)
 
     def _get_exclusive_cpus(self, pod: Pod) -> CPUSet | None:
@@ -136,6 +150,8 @@ class Node:
 
     def _confine(self, target: EnforcementTarget, running: list[Pod]) -> None:
         """Update `homes`, as one pass over the cgroups does."""
+        if self.rules.managers.memory is None:
+            return
         if self._unconfined or self._narrowing.waits:
             self._narrowing = self._follow_narrowing(target, running)
         exempt = {*target.overflows, *self._narrowing.waits, *self._narrowing.widened}
@@ -183,16 +199,19 @@ class Node:
 
     def _is_pinned(self, pod: Pod) -> bool:
         cpus = self._get_exclusive_cpus(pod)
-        if not cpus or pod.uid not in self.homes:
+        if not cpus:
             return False
-        local = cpus.mask & MACHINE.topology.numa_masks[self.homes[pod.uid]]
-        return 1000 * local.bit_count() == pod.sizes[APP].millis
+        for node, mask in MACHINE.topology.numa_masks.items():
+            has_memory = self.rules.managers.memory is None or self.homes.get(pod.uid) == node
+            if has_memory and 1000 * (cpus.mask & mask).bit_count() == pod.sizes[APP].millis:
+                return True
+        return False
 
     def _find_alerts(self) -> frozenset[str]:
         records = self.state.pods.values()
-        is_marked = any(record.unplaced or record.degraded for record in records)
+        is_unconfined = bool(self._unconfined - {uid for uid, _ in self._narrowing.waits})
         expressions = {
-            "PinfoldPodsBelowGrant": is_marked or bool(self._unconfined - {uid for uid, _ in self._narrowing.waits}),
+            "PinfoldPodsBelowGrant": self.has_marked_pods or is_unconfined,
             "PinfoldNotApplied": bool(self._narrowing.waits),
             "PinfoldNUMANodeFull": bool(self._shortages),
             "PinfoldResizeWaits": any(record.resize.state is ResizeState.DEFERRED for record in records),

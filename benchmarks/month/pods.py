@@ -41,10 +41,10 @@ NOTHING = Size(0, 0)
 _HELPER = Size(100, 128)
 
 
-def choose_sizes(kind: Kind, chance: random.Random) -> dict[str, Size]:
+def choose_sizes(kind: Kind, chance: random.Random, database_factor: int = 1) -> dict[str, Size]:
     """Return the requests of a new pod by container, in start order."""
     if kind is Kind.DATABASE:
-        cpus = chance.choice([2, 4, 4, 6, 8])
+        cpus = chance.choice([2, 4, 4, 6, 8]) * database_factor
         return {INIT: _HELPER, APP: Size(1000 * cpus, cpus * chance.choice([2, 4, 4, 6]) * GIB), "exporter": _HELPER}
     if kind is Kind.BATCH:
         return {APP: Size(chance.choice([1000, 2000, 4000]), chance.choice([2, 4, 8]) * GIB)}
@@ -68,6 +68,8 @@ class Pod:
     deferred: Size | None = None  # a resize for which the node's totals have no room yet
     is_running: bool = False
     pages: list[int] = field(default_factory=lambda: [0, 0])  # MiB by NUMA node
+    controller: str = ""  # its kind
+    is_ending: bool = False
 
     @property
     def is_guaranteed(self) -> bool:
@@ -99,7 +101,12 @@ class Pod:
             prefix = "initContainer" if name == INIT else "container"
             spec.setdefault(f"{prefix}s", []).append({"name": name, "resources": _encode_resources(desired)})
             status.setdefault(f"{prefix}Statuses", []).append(reported)
-        return {"metadata": {"name": self.uid, "uid": self.uid}, "spec": spec, "status": status}
+        metadata: dict[str, Any] = {"name": self.uid, "uid": self.uid}
+        if self.controller:
+            metadata["ownerReferences"] = [{"kind": self.controller, "controller": True}]
+        if self.is_ending:
+            metadata["deletionTimestamp"] = "2030-01-01T00:00:00Z"
+        return {"metadata": metadata, "spec": spec, "status": status}
 
 
 def _encode_resources(size: Size) -> dict[str, dict[str, str]]:

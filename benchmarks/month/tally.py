@@ -14,6 +14,7 @@ from benchmarks.month.pods import Kind
 from tests.docs.pages import ROOT
 
 _HOURS = {"s": 1 / 3600, "m": 1 / 60, "h": 1}
+_UNSEEN_HOURS = 5 / 3600  # Prometheus misses a gap as short as that between an evicted pod and its replacement
 
 
 @cache
@@ -41,7 +42,16 @@ class Tally:
     arrived: Counter[Kind] = field(default_factory=Counter)
     waited: Counter[Kind] = field(default_factory=Counter)  # the pods that could not start at once
     resizes: int = 0  # that the kubelet has accepted
+    requested_resizes: int = 0
+    restarts: int = 0  # evictions of running pods
+    evicted_pending: int = 0
+    down_database_hours: float = 0.0
+    longest_down_hours: float = 0.0
     _true_since: Mapping[str, float] = field(default_factory=dict)  # by alert
+
+    @property
+    def unpinned_database_hours(self) -> float:
+        return max(self.database_hours - self.pinned_database_hours, 0.0)
 
     def add(self, condition: Condition, fullness: float, hours: float) -> None:
         """Count the next hours. An alert fires once its expression has been true for its `for`."""
@@ -50,7 +60,13 @@ class Tally:
         self.requested_hours += fullness * hours
         self.database_hours += condition.databases * hours
         self.pinned_database_hours += condition.pinned_databases * hours
-        self._true_since = {alert: self._true_since.get(alert, start) for alert in condition.alerts}
+        self.down_database_hours += condition.down_databases * hours
+        if condition.down_hours is not None:
+            self.longest_down_hours = max(self.longest_down_hours, condition.down_hours + hours)
+        alerts = condition.alerts
+        if hours < _UNSEEN_HOURS:
+            alerts |= self._true_since.keys()
+        self._true_since = {alert: self._true_since.get(alert, start) for alert in alerts}
         longest = 0.0
         for alert, since in self._true_since.items():
             firing = end - max(start, since + read_alert_delays()[alert])

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks.month.node import Node
+from benchmarks.month.node import Condition, Node
 from benchmarks.month.pods import APP, GIB, NOTHING, Kind, Pod, Size, choose_sizes
 from benchmarks.month.tally import Tally
 
@@ -44,12 +44,23 @@ class Profile:
     weights: Mapping[Kind, int]  # of the pods that the scheduler offers
     fullness: float = 0.78  # the scheduler offers pods until this share of the CPUs or the memory is requested
     lifetime_factor: int = 1
+    database_factor: int = 1  # of their sizes
 
 
 _DEDICATED = {Kind.DATABASE: 2, Kind.SERVICE: 8, Kind.AUTOSCALED: 4}
 MIXED = Profile("mixed", {Kind.DATABASE: 1, Kind.SERVICE: 8, Kind.AUTOSCALED: 4, Kind.WEB: 6})
 QUIET = Profile("quiet", _DEDICATED, lifetime_factor=5)
 FULL = Profile("full", _DEDICATED, fullness=0.88)
+# Some of its databases are resized beyond the size of a NUMA node.
+LARGE = Profile("large", {Kind.DATABASE: 4, Kind.SERVICE: 2, Kind.AUTOSCALED: 1}, database_factor=2)
+
+
+def choose_new_size(kind: Kind, first: Size, chance: random.Random) -> Size:
+    """Return a recommended size. Only that of a database has whole CPUs."""
+    millis, mib = (int(amount * chance.lognormvariate(0, _RESIZE_SIGMA)) for amount in first)
+    if kind is Kind.DATABASE:
+        return Size(round(millis, -3), round(mib / GIB) * GIB)
+    return Size(millis | 1, mib)
 
 
 class Workload:
@@ -81,13 +92,16 @@ class Workload:
         end, hours = days * DAY, 0.0
         while self._now < end:
             start, fullness = self._now, self._compute_fullness()
-            condition = self._node.settle(hours)
+            condition = self._settle(hours)
             self._has_changed = False
             while not self._has_changed:
                 self._run_next_event()
             hours = min(self._now, end) - start
             self._tally.add(condition, fullness, hours)
         return self._tally
+
+    def _settle(self, hours: float) -> Condition:
+        return self._node.settle(hours)
 
     def _run_next_event(self) -> None:
         self._now, _, action = heapq.heappop(self._events)
@@ -98,6 +112,14 @@ class Workload:
 
     def _after_about(self, mean_hours: float, action: Callable[[], object]) -> None:
         self._after(self._chance.expovariate(1 / mean_hours), action)
+
+    def _schedule_rollout(self, kind: Kind, action: Callable[[], object]) -> None:
+        if kind in _MEAN_HOURS_TO_ROLLOUT:
+            self._after_about(_MEAN_HOURS_TO_ROLLOUT[kind] * self._profile.lifetime_factor, action)
+
+    def _schedule_completion(self, kind: Kind, action: Callable[[], object]) -> None:
+        if kind in _MEAN_JOB_HOURS:
+            self._after_about(_MEAN_JOB_HOURS[kind], action)
 
     def _compute_fullness(self, more: Size = NOTHING) -> float:
         """Return the requested share of the CPUs or of the memory, whichever is larger."""
@@ -121,15 +143,14 @@ class Workload:
         self._after(_JOB_PERIOD_HOURS[kind], partial(self._repeat_job, kind))
 
     def _create(self, kind: Kind, sizes: Mapping[str, Size] | None = None, most_fullness: float = 1.0) -> None:
-        sizes = sizes or choose_sizes(kind, self._chance)
+        sizes = sizes or choose_sizes(kind, self._chance, self._profile.database_factor)
         pod = Pod(f"{kind}-{next(self._numbers)}", kind, sizes, self._chance.uniform(0.6, 0.9))
         if self._compute_fullness(pod.request) > most_fullness:
             return  # the scheduler chooses another node
         self._pods.append(pod)
         self._requested = self._requested.plus(pod.request)
         self._report(pod)
-        if kind in _MEAN_HOURS_TO_ROLLOUT:
-            self._after_about(_MEAN_HOURS_TO_ROLLOUT[kind] * self._profile.lifetime_factor, partial(self._roll, pod))
+        self._schedule_rollout(kind, partial(self._roll, pod))
         self._tally.arrived[kind] += 1
         self._tally.waited[kind] += not pod.is_running
 
@@ -150,10 +171,7 @@ class Workload:
         if pod not in self._pods:
             return
         self._after_about(_MEAN_HOURS_TO_RESIZE[pod.kind], partial(self._resize, pod, first))
-        millis, mib = (int(amount * self._chance.lognormvariate(0, _RESIZE_SIGMA)) for amount in first)
-        size = Size(millis | 1, mib)  # never whole CPUs
-        if pod.kind is Kind.DATABASE:
-            size = Size(round(millis, -3), round(mib / GIB) * GIB)
+        size = choose_new_size(pod.kind, first, self._chance)
         pod.deferred = None if size == pod.sizes[APP] else size
         self._accept_resize(pod)
         self._report(pod)
@@ -178,6 +196,8 @@ class Workload:
         """Retry the deferred resizes and the waiting pods, as the kubelet does."""
         self._has_changed = True
         for pod in self._pods:
+            if pod.is_ending:
+                continue
             if self._accept_resize(pod):
                 self._report(pod)
             elif not pod.is_running and self._node.may_start(pod):
@@ -185,8 +205,7 @@ class Workload:
 
     def _start(self, pod: Pod) -> None:
         pod.is_running = True
-        if pod.kind in _MEAN_JOB_HOURS:
-            self._after_about(_MEAN_JOB_HOURS[pod.kind], partial(self._delete, pod))
+        self._schedule_completion(pod.kind, partial(self._delete, pod))
         if pod.kind in _MEAN_HOURS_TO_RESIZE:
             self._after_about(_MEAN_HOURS_TO_RESIZE[pod.kind], partial(self._resize, pod, pod.sizes[APP]))
         self._report(pod)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.month.autoscaler import Cluster
 from benchmarks.month.bench_month import simulate
-from benchmarks.month.node import Condition, Node, read_guide_config
+from benchmarks.month.daily import build_config, read_chart_values, simulate_daily
+from benchmarks.month.node import Condition, Node, read_guide_config, read_guide_values
 from benchmarks.month.pods import APP, GIB, Kind, Pod, Size
 from benchmarks.month.tally import Tally
-from benchmarks.month.workload import MIXED
+from benchmarks.month.workload import LARGE, MIXED
 
 SPREAD = read_guide_config()
 PACKED = SPREAD.model_copy(update={"topologyManagerPolicyOptions": {}})
@@ -69,3 +71,17 @@ def test_result_depends_only_on_the_seed():
     first, again, other = (simulate(SPREAD, MIXED, seed, days=1) for seed in (1, 1, 2))
     assert first == again != other
     assert first.hours == pytest.approx(24)
+
+
+@pytest.mark.long(light=True)
+def test_values_for_an_autoscaler_keep_databases_pinned_with_few_of_the_restarts_of_a_static_kubelet():
+    def run(*layers, cluster=Cluster()):  # noqa: B008 - it is frozen
+        return simulate_daily(build_config(read_guide_values(), *layers), LARGE, cluster, seed=2, days=8)
+
+    without, replaced = run(), run(read_chart_values("values-autoscaler.yaml"))
+    static = run({"topologyManagerPolicyOptions": None}, cluster=Cluster(has_static_kubelet=True))
+    assert without.pinned_database_hours < 0.99 * without.database_hours
+    assert replaced.pinned_database_hours > 0.99 * replaced.database_hours
+    assert 0 < replaced.restarts < 0.2 * replaced.requested_resizes
+    assert static.restarts == static.requested_resizes > 0
+    assert 0 < static.down_database_hours == pytest.approx(static.database_hours - static.pinned_database_hours)

@@ -199,7 +199,7 @@ class PodAnnotationWriter:
                 continue
             if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
                 self._foreign.add(uid)
-            elif uid in self._values and uid not in self._unconfirmed:
+            elif uid in self._values and any(listed.managers):  # otherwise, it may be an earlier value of the agent
                 self._record_writer_conflict(uid, listed)
             self._remember_pod(uid, listed)
             self._absent.discard(uid)

@@ -47,7 +47,32 @@ def test_annotations_are_corrected_each_time_without_a_list(name, value):
             watch(cluster, writer, name)
             wait_for_value(lambda: cluster.pods[name]["annotations"], right)
         assert cluster.reads() == reads
-        assert "is also written by" in str(writer.errors[0])
+
+
+def test_program_that_keeps_writing_is_named_and_still_corrected():
+    cluster = Cluster("db", "web")
+    with writing(cluster, **QUICK) as writer:
+        submit(writer, worker().reports[-1])
+        right = cluster.placement("db")
+        for _ in range(3):
+            cluster.overwrite("db", "[]")
+            watch(cluster, writer, "db")
+            wait_for_value(lambda: cluster.placement("db"), right)
+        assert "is also written by kai-exporter" in str(writer.errors[0])
+
+
+def test_watch_that_is_minutes_late_is_not_taken_for_another_program():
+    cluster, node = Cluster("db", "web"), worker()
+    with writing(cluster, resync_seconds=3600, **ALL) as writer:
+        submit(writer, node.reports[-1])
+        for cpus in "1", "3", "2":
+            stale = copy.deepcopy(cluster._pod_object("db"))
+            node.run(named("db", guaranteed(cpus)))
+            submit(writer, node.reports[-1])
+            writer.writer.observe_pod(stale, is_deleted=False)
+            writer.past += 60
+            submit(writer, node.reports[-1])
+            assert (f'"cpu":"{cpus}"' in cluster.placement("db"), writer.errors) == (True, [])
 
 
 def test_copied_annotation_is_removed_once_the_pod_is_reported():

@@ -85,7 +85,7 @@ def test_smoke_test_ignores_the_kubeconfig_of_the_environment(tree):
 
 def test_every_page_installs_the_chart_that_the_guide_builds():
     """The chart of the clone names the image of localhost, and the guide pushes no chart to the registry."""
-    command = re.compile(r"helm (upgrade|install) .*charts/pinfold")
+    command = re.compile(r"helm (upgrade|install) .*charts/pinfold(?!/values)")  # a values file of the clone is fine
     assert [page.name for page in CHECKOUT.glob("docs/**/*.md") if command.search(page.read_text())] == []
 
 

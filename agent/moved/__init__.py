@@ -377,7 +377,7 @@ NAMES: Mapping[str, str] = {
     "agent.policy.cpu_remainder.NEVER": "agent.policy.cpumanager.balance._NEVER",
     "agent.policy.cpu_remainder.Remainder": "agent.policy.cpumanager.balance._RemainderDistributionSearch",
     "agent.policy.cpu_remainder.one_by_one": "agent.policy.cpumanager.balance._remainder_cost_lower_bound",
-    "agent.policy.cpu_static.whole_cores": "agent.policy.cpumanager.static._filter_to_whole_cores",
+    "agent.policy.cpu_static.whole_cores": "agent.policy.cpumanager.static.filter_to_whole_cores",
     "agent.policy.eligibility.Claims": "agent.policy.eligibility.ExclusiveRequests",
     "agent.policy.eligibility.claims": "agent.policy.eligibility.exclusive_requests",
     "agent.policy.hint_family.Found": "agent.policy.topologymanager.hints.SearchResult",

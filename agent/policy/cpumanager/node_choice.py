@@ -11,9 +11,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from agent.model.cpuset import CPUSet, NodeMask, bits, node_mask, union_of
-from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, filter_to_whole_cores
 from agent.policy.topologymanager.distances import NUMADistances
 
 _SEARCHED_NODES = 8  # every set of the nearest so many is tried, which is at most 255
@@ -32,13 +33,52 @@ class Anchors:
     kept: CPUSet = field(default_factory=CPUSet)  # in a decrease: the CPUs that win a tie
 
 
+class SetRank(NamedTuple):
+    """The criteria for a set of NUMA nodes, most important first. The lowest wins."""
+
+    lacks_memory: bool  # none of the nodes can have the pinned memory
+    is_uneven: bool  # `distribute-cpus-across-numa` cannot balance them
+    pod_sockets: int  # in scope pod, with those of the other containers. As many as the GPUs have cost nothing
+    sockets: int
+    devices_on_other_sockets: int
+    pod_nodes: int
+    nodes: int
+
+
+class TieBreak(NamedTuple):
+    """The criteria for sets with an equal `SetRank`, most important first. The lowest wins, so a gain is negative."""
+
+    needed_sockets: int  # differs only if a NUMA node has several sockets
+    lacks_some_memory: bool  # the pinned memory cannot cover all the nodes
+    cpus_beside_memory: int  # negative; 0 if the memory covers all
+    remote_devices: int  # other than GPUs
+    cpus_beside_devices: int  # negative
+    imbalance: int
+    kept_cpus: int  # negative; see `Anchors.kept`
+    distance: int
+    cpus_in_whole_cores: int  # negative
+    free_cpus: int  # so the fullest nodes win
+    mask: NodeMask
+
+
+class FillRank(NamedTuple):
+    """The criteria for the order in which the chosen NUMA nodes are filled, most important first. The lowest is first."""
+
+    lacks_gpus: bool
+    lacks_pinned_memory: bool
+    lacks_room_for_memory: bool
+    lacks_other_devices: bool
+    is_outside_memory_cover: bool
+    distance_from_devices: int
+
+
 def choose_nodes(manager: CPUManager, anchors: Anchors, free: CPUSet, held: CPUSet, total: int) -> list[NodeMask]:
     """Return the NUMA nodes on which `held` is to grow to `total` CPUs, in the order in which to fill them.
 
     Equally good nodes are in one mask. The list is empty if too few CPUs are free, or none is missing.
 
     The nodes of `held` are always among them, and so are those of the GPUs and of the pinned memory, as far as they are needed
-    and have room. `_Search.rank` has the order in which further nodes count.
+    and have room. `SetRank` has the order in which further nodes count.
 
     free: the usable CPUs that may be added. For a decrease, `held` is what must remain, and `free` is the rest of the cpuset.
     """
@@ -62,7 +102,7 @@ def choose_nodes(manager: CPUManager, anchors: Anchors, free: CPUSet, held: CPUS
         nodes |= anchors.memory & with_room
     if not nodes or search.count_room(nodes) < missing or search.is_uneven(nodes):
         nodes = search.find_best(nodes)
-    by_rank: dict[tuple[int, ...], NodeMask] = {}
+    by_rank: dict[FillRank, NodeMask] = {}
     covered = search.find_memory_cover(nodes)
     for node in bits(nodes):
         rank = search.rank_for_filling(node, covered)
@@ -113,16 +153,15 @@ class _Search:
 
         return max((nodes & group for group in self.anchors.memory_groups), key=rank, default=nodes)
 
-    def rank_for_filling(self, node: int, covered: NodeMask = 0) -> tuple[int, ...]:
-        """Return the key of one node: beside a GPU, beside the memory, with room for it, beside a device, and the nearest."""
+    def rank_for_filling(self, node: int, covered: NodeMask = 0) -> FillRank:
         anchors, mask = self.anchors, 1 << node
-        return (
-            not mask & union_of(anchors.gpus),
-            not mask & anchors.memory,
-            not mask & self.with_memory,
-            not mask & union_of(anchors.other_devices),
-            not mask & covered,
-            self.measure_distance(node, self.devices),
+        return FillRank(
+            lacks_gpus=not mask & union_of(anchors.gpus),
+            lacks_pinned_memory=not mask & anchors.memory,
+            lacks_room_for_memory=not mask & self.with_memory,
+            lacks_other_devices=not mask & union_of(anchors.other_devices),
+            is_outside_memory_cover=not mask & covered,
+            distance_from_devices=self.measure_distance(node, self.devices),
         )
 
     def measure_distance(self, node: int, nodes: NodeMask) -> int:
@@ -163,44 +202,36 @@ class _Search:
             nodes, missing = nodes | 1 << node, missing - self.room[node]
         return nodes
 
-    def rank(self, nodes: NodeMask) -> tuple[int, ...]:
-        """Return the key of a set; the lowest wins.
-
-        Some CPUs must be beside the memory, and `distribute-cpus-across-numa` must be able to balance them. Then the fewest
-        sockets win, then the sockets of the devices, and then the fewest NUMA nodes. In scope pod, those of the whole pod count
-        before the container's own. As many sockets as the GPUs have cost nothing.
-        """
+    def rank(self, nodes: NodeMask) -> SetRank:
         anchors = self.anchors
         sockets, of_gpus = self.list_sockets(nodes), len(self.list_sockets(union_of(anchors.gpus)))
-        return (
-            not nodes & self.with_memory,
-            self.is_uneven(nodes),
-            max(len(self.list_sockets(nodes | anchors.pod)), of_gpus),
-            max(len(sockets), of_gpus),
-            _count_remote(anchors.gpus or anchors.other_devices, union_of(sockets)),
-            (nodes | anchors.pod).bit_count(),
-            nodes.bit_count(),
+        return SetRank(
+            lacks_memory=not nodes & self.with_memory,
+            is_uneven=self.is_uneven(nodes),
+            pod_sockets=max(len(self.list_sockets(nodes | anchors.pod)), of_gpus),
+            sockets=max(len(sockets), of_gpus),
+            devices_on_other_sockets=_count_remote(anchors.gpus or anchors.other_devices, union_of(sockets)),
+            pod_nodes=(nodes | anchors.pod).bit_count(),
+            nodes=nodes.bit_count(),
         )
 
-    def break_tie(self, nodes: NodeMask) -> tuple[int, ...]:
-        """Return the key among equally small sets: local memory and devices, the nearest, whole cores, and the fullest."""
+    def break_tie(self, nodes: NodeMask) -> TieBreak:
         anchors, topology = self.anchors, self.manager.topology
-        cpus = self.free.mask & union_of(topology.numa_masks[node] for node in bits(nodes))
+        cpus = self.free & cpus_of_numa_nodes(self.manager, nodes)
         covered = self.find_memory_cover(nodes)
-        in_whole_cores = sum(core.bit_count() for core in topology.core_masks.values() if not core & ~cpus)
-        needed = self.held | limit_to_fewest_sockets(self.manager, anchors, CPUSet(cpus), self.held, self.missing)
-        return (
-            sum(bool(socket & needed.mask) for socket in topology.socket_masks.values()),  # if a node has several
-            covered != nodes,
-            0 if covered == nodes else -self.count_room(covered),
-            _count_remote(anchors.other_devices, nodes),
-            -min(self.count_room(nodes & union_of(anchors.other_devices)), self.missing),
-            self.measure_imbalance(nodes),
-            -min((cpus & anchors.kept.mask).bit_count(), self.missing),
-            anchors.distances.total(nodes | self.center),
-            -min(in_whole_cores, self.missing),
-            self.count_room(nodes),
-            nodes,
+        needed = self.held | limit_to_fewest_sockets(self.manager, anchors, cpus, self.held, self.missing)
+        return TieBreak(
+            needed_sockets=sum(bool(socket & needed.mask) for socket in topology.socket_masks.values()),
+            lacks_some_memory=covered != nodes,
+            cpus_beside_memory=0 if covered == nodes else -self.count_room(covered),
+            remote_devices=_count_remote(anchors.other_devices, nodes),
+            cpus_beside_devices=-min(self.count_room(nodes & union_of(anchors.other_devices)), self.missing),
+            imbalance=self.measure_imbalance(nodes),
+            kept_cpus=-min(len(cpus & anchors.kept), self.missing),
+            distance=anchors.distances.total(nodes | self.center),
+            cpus_in_whole_cores=-min(len(filter_to_whole_cores(topology, cpus)), self.missing),
+            free_cpus=self.count_room(nodes),
+            mask=nodes,
         )
 
     def is_uneven(self, nodes: NodeMask) -> bool:

@@ -84,7 +84,7 @@ class CPUManager:
 
     def usable(self, free: CPUSet) -> CPUSet:
         """Return the free CPUs that can be allocated exclusively. With full-pcpus-only, only whole free cores qualify."""
-        return _filter_to_whole_cores(self.topology, free) if self.options.full_pcpus_only else free
+        return filter_to_whole_cores(self.topology, free) if self.options.full_pcpus_only else free
 
     def allows(self, count: int) -> bool:
         """Return whether `count` is a valid number of exclusive CPUs.
@@ -327,7 +327,7 @@ def cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:
     return union(CPUSet(manager.topology.numa_masks.get(node, 0)) for node in node_ids(nodes))
 
 
-def _filter_to_whole_cores(topology: CPUTopology, cpus: CPUSet) -> CPUSet:
+def filter_to_whole_cores(topology: CPUTopology, cpus: CPUSet) -> CPUSet:
     """Return the CPUs of the cores that are entirely within `cpus`."""
     return CPUSet(sum(core for core in topology.core_masks.values() if not core & ~cpus.mask))
 

@@ -6,12 +6,11 @@ that is not preferred says nothing about them: it has the lowest IDs.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from agent.model.accelerators import is_accelerator, select_accelerators
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of
-from agent.model.device_counts import combine_devices, count_by_nodes
+from agent.model.device_counts import CountedDevices, combine_devices, count_by_nodes, select_devices
 from agent.model.machine import Machine
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import NUMANodeState
@@ -21,7 +20,7 @@ from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import best_memory_hint
 from agent.policy.memorymanager.static import MachineState, Request, Reusable
-from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
+from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices, restrict_to_nodes
 from agent.policy.topologymanager.distances import numa_distances
 from agent.policy.topologymanager.options import TopologyScope
 from agent.policy.topologymanager.providers import memory_family
@@ -88,13 +87,13 @@ def find_division(managers: Managers, devices: PodDevices | None, container: str
         if cpus := cpus_of_numa_nodes(manager, 1 << node) - union(gpus):
             others[rank] = others.get(rank, CPUSet()) | cpus
     machine = managers.machine
-    other_devices = Counter(combine_devices(masks for name, masks in own.items() if not is_accelerator(name)).counts)
+    other_devices = combine_devices(masks for name, masks in own.items() if not is_accelerator(name))
     if not gpus:  # a GPU on a NUMA node without CPUs draws them to the nearest one
-        other_devices.update(weights)
+        other_devices = combine_devices((other_devices, CountedDevices(weights)))
     anchors = Anchors(
         numa_distances(machine.numa_mask, machine.distances),
         {numa_nodes_of(manager.topology, region) or 0: count for region, count in gpus.items()},
-        _count_on_machine(machine, other_devices),
+        select_devices(restrict_to_nodes(other_devices, machine.numa_mask), -1).counts,
     )
     return Division(anchors, gpus, tuple(others.values()))
 
@@ -104,25 +103,18 @@ def without_devices(machine: Machine) -> Division:
     return Division(Anchors(numa_distances(machine.numa_mask, machine.distances)))
 
 
-def _count_on_machine(machine: Machine, counts: Mapping[NodeMask, int]) -> dict[NodeMask, int]:
-    found = Counter[NodeMask]()
-    for mask, count in counts.items():
-        if mask & machine.numa_mask:
-            found[mask & machine.numa_mask] += count
-    return found
-
-
 def list_memory_groups(memory: MachineState, request: Request, reusable: Reusable) -> tuple[NodeMask, ...]:
     """Return the largest sets of NUMA nodes with room for the request: each existing group, and the nodes that are in none."""
     family = memory_family(memory, request, reusable) if request else None
     if family is None:
         return ()
-    with_memory = node_mask(node for node, state in memory.items() if _has_memory(state))
+    with_memory = node_mask(node for node, state in memory.items() if _has_allocatable_memory(state))
     groups = (*family.others, family.nodes) if family.is_open() else family.others
     return tuple(group & with_memory for group in groups)
 
 
-def _has_memory(state: NUMANodeState) -> bool:
+def _has_allocatable_memory(state: NUMANodeState) -> bool:
+    """Unlike for `Machine.nodes_with_memory`, a NUMA node whose whole memory is reserved has none."""
     return any(table.allocatable for table in state.memory.values())
 
 

@@ -85,7 +85,7 @@ def free_device_hints(
 
     reusable: those of the free devices that the pod's init containers have. A hint must include them all.
     """
-    every = _restrict_to_nodes(all_devices, nodes)
+    every = restrict_to_nodes(all_devices, nodes)
     if not any(every.counts):
         return None
     size, exact = _min_numa_node_count(nodes, every, count)
@@ -130,10 +130,10 @@ def _hints_for_device_resource(
 
     The kubelet would treat such a request as unsatisfiable. pinfold accepts it, because the device is already allocated.
     """
-    near = _restrict_to_nodes(allocated_devices, nodes)
+    near = restrict_to_nodes(allocated_devices, nodes)
     if not near or not all(near.counts):
         return None
-    every = _restrict_to_nodes(all_devices, nodes)
+    every = restrict_to_nodes(all_devices, nodes)
     size, exact = _min_numa_node_count(nodes, every if len(every) >= len(near) else near, len(near))
     needs = tuple(Requirement(dict.fromkeys(node_ids(mask), 1), 1) for mask in near.counts)
     return CapacityHints(nodes, needs, size, exact=exact)
@@ -167,6 +167,6 @@ def _min_numa_node_count(nodes: NodeMask, all_devices: CountedDevices, device_co
     return everywhere, True
 
 
-def _restrict_to_nodes(devices: Sequence[NodeMask], nodes: NodeMask) -> CountedDevices:
+def restrict_to_nodes(devices: Sequence[NodeMask], nodes: NodeMask) -> CountedDevices:
     """Return the devices with their masks limited to these NUMA nodes."""
     return combine_devices(CountedDevices({mask & nodes: count}) for mask, count in count_by_nodes(devices).items())

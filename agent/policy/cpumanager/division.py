@@ -99,9 +99,10 @@ def _grow_within(manager: CPUManager, free: CPUSet, held: CPUSet, total: int) ->
 
 
 def _narrow(manager: CPUManager, division: Division, free: CPUSet, held: CPUSet, total: int) -> CPUSet:
-    """Return the free CPUs that one region needs. A GPU can have several NUMA nodes, and a node several sockets."""
-    if any(mask.bit_count() > 1 for mask in division.anchors.gpus):
-        nodes = choose_nodes(manager, replace(division.anchors, gpus={}), free, held, total)
+    """Return the free CPUs that one region needs. The rule for the whole cpuset also applies beside each GPU."""
+    gpus = {nodes: n for nodes, n in division.anchors.gpus.items() if free & cpus_of_numa_nodes(manager, nodes)}
+    if gpus:
+        nodes = choose_nodes(manager, replace(division.anchors, gpus=gpus), free, held, total)
         free &= cpus_of_numa_nodes(manager, union_of(nodes))
     return limit_to_fewest_sockets(manager, division.anchors, free, held, total - len(held))
 

@@ -11,14 +11,15 @@ from dataclasses import replace
 from itertools import chain
 from typing import TypeVar
 
-from agent.model.cpuset import CPUSet, NodeMask, union, union_of
-from agent.model.pod import ContainerKind, Pod
+from agent.model.cpuset import CPUSet, NodeMask, union_of
+from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import nodes_of
 from agent.policy.allocation.draft import AdmissionDraft
 from agent.policy.allocation.locality import find_division, find_followed_devices, without_devices
 from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager.division import Division, grow_divided
+from agent.policy.cpumanager.reuse import find_reusable_cpus, reuse_cpus
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.managers import Managers
@@ -50,15 +51,9 @@ def allocate_init_containers(draft: AdmissionDraft, requests: ExclusiveRequests)
     managers = draft.managers
     with_devices = draft.devices.containers if draft.devices else {}
     aligned = [hint.affinity or 0 for name, hint in draft.affinities.items() if name in {*draft.cpus, *with_devices}]
-    running = CPUSet()  # the CPUs of the sidecars that have started
-    for container in draft.pod.containers:
-        name = container.name
-        if container.kind is ContainerKind.SIDECAR:
-            running |= draft.cpus.get(name, CPUSet())
-        if container.kind is not ContainerKind.INIT:
-            continue
+    for name in list_init_containers(draft.pod):
         if managers.cpu is not None and name in requests.cpus:
-            _allocate_cpus(draft, name, requests.cpus[name], union(draft.cpus.values()) - running)
+            _allocate_cpus(draft, name, requests.cpus[name])
         nodes = numa_nodes_of(managers.machine.topology, draft.cpus.get(name, CPUSet())) or 0
         if managers.memory is not None and name in requests.memory:
             _allocate_memory(draft, name, requests.memory[name], nodes)
@@ -72,16 +67,16 @@ def allocate_init_containers(draft: AdmissionDraft, requests: ExclusiveRequests)
     draft.affinities = _in_spec_order(draft.pod, draft.affinities)
 
 
-def _allocate_cpus(draft: AdmissionDraft, name: str, count: int, reusable: CPUSet) -> None:
+def _allocate_cpus(draft: AdmissionDraft, name: str, count: int) -> None:
     manager = draft.managers.cpu
     assert manager is not None
     division = _find_init_division(draft, name)
-    reusable, free = draft.filter_by_cpu_kind(reusable, name), draft.filter_by_cpu_kind(draft.shared, name)
+    reusable = draft.filter_by_cpu_kind(find_reusable_cpus(draft.pod, draft.cpus, name), name)
+    free = draft.filter_by_cpu_kind(draft.shared, name)
+    reused = reuse_cpus(manager, division, reusable, free - manager.reserved, CPUSet(), count)
 
     def choose(avoided: CPUSet) -> CPUSet:
-        if count <= len(reusable):
-            return grow_divided(manager, division, reusable, CPUSet(), count) or CPUSet()
-        return grow_divided(manager, division, free - avoided, reusable, count) or CPUSet()
+        return grow_divided(manager, division, free - avoided, reused, count) or CPUSet()
 
     cpus = leave_room(draft.managers, draft.devices, name, draft.shared_pool, None, choose, division)
     if not cpus:

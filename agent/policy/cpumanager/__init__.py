@@ -23,6 +23,7 @@ An allocation takes these steps:
 | a resize | growth.py |
 | in a resize or with devices, which NUMA nodes | node_choice.py |
 | how many CPUs on each of those | division.py |
+| which CPUs of the other containers an init container reuses | reuse.py |
 
 Rules and their sources (kubelet cm/cpumanager, KEP-3570):
 

@@ -1,7 +1,6 @@
 """Resizes regular init containers, which the kubelet allows since 1.36 (InPlacePodVerticalScalingInitContainers).
 
-While an init container runs, the only other running containers are the sidecars that started before it. The init
-container can therefore reuse the allocations of all remaining containers, and takes only the rest from the node.
+An init container reuses the allocations of the containers that do not run beside it, and takes only the rest from the node.
 """
 
 from __future__ import annotations
@@ -12,9 +11,8 @@ from dataclasses import replace
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.pod import Container, ContainerKind
 from agent.model.state import nodes_of
-from agent.policy.cpumanager.growth import grow
-from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
-from agent.policy.cpumanager.whole_cores import whole_core_counts
+from agent.policy.cpumanager.reuse import count_reused_cpus, find_reusable_cpus, find_running_cpus, reuse_cpus
+from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.memorymanager.init_blocks import find_init_requests, place_init_blocks, remove_init_blocks
 from agent.policy.memorymanager.static import Request
 from agent.policy.peak import find_init_shortage, sum_blocks
@@ -40,24 +38,21 @@ def resize_init_containers(draft: ResizeDraft, get_numa_affinity: _Align) -> Non
     """
     release_init_memory(draft)
     requests = _find_memory_requests(draft)
-    sidecars: list[str] = []
     for container in draft.pod.containers:
-        if container.kind is ContainerKind.SIDECAR:
-            sidecars.append(container.name)
-        elif container.kind is ContainerKind.INIT:
+        if container.kind is ContainerKind.INIT:
             if container.name in requests:
                 _resize_memory(draft, container, requests[container.name], get_numa_affinity)
-            _resize_cpus(draft, container, sidecars, get_numa_affinity)
+            _resize_cpus(draft, container, get_numa_affinity)
     draft.memory = {**draft.memory_before, **draft.memory}  # in the original order
 
 
-def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
+def _resize_cpus(draft: ResizeDraft, container: Container, get_numa_affinity: _Align) -> None:
     name, manager = container.name, draft.managers.cpu
     held, total = draft.cpus.get(name, CPUSet()), draft.asked.cpus.get(name, 0)
     if manager is None or not (held or draft.may_pin):
         return
     # A sidecar that has grown may have taken CPUs of this container.
-    running = union(draft.cpus.get(sidecar, CPUSet()) for sidecar in sidecars)
+    running = find_running_cpus(draft.pod, draft.cpus, name)
     if held & running:
         held -= running
         draft.cpus[name] = held
@@ -66,20 +61,19 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
     if manager.options.full_pcpus_only and manager.topology.whole_cores_of(held) - held:
         # A reboot has changed the SMT siblings. No repair aligns an init container, so this must not block the resize.
         relaxed = replace(draft, managers=without_whole_cores(draft.managers))
-        _resize_cpus(relaxed, container, sidecars, get_numa_affinity)
+        _resize_cpus(relaxed, container, get_numa_affinity)
         draft.shared = relaxed.shared
         return
-    reusable = union(cpus for other, cpus in draft.cpus.items() if other != name) - running
+    reusable = find_reusable_cpus(draft.pod, draft.cpus, name)
     if total < len(held):
-        count = _count_reused_cpus(manager, held & reusable, held - reusable, total)
+        count = count_reused_cpus(manager, held & reusable, held - reusable, total)
         draft.cpus[name] = draft.shrunk(held, draft.shrunk(held & reusable, CPUSet(), count, name), total, name)
         draft.give_back(held)
         return
     if manager.isolated:
         reusable &= manager.cpu_pool_for_resize(held)
     free = (draft.shared - manager.reserved) & manager.cpu_pool_for_resize(held)
-    count = _count_reused_cpus(manager, reusable - held, free, total - len(held))
-    draft.cpus[name] = held = grow(manager, reusable, held, count, None)
+    draft.cpus[name] = held = reuse_cpus(manager, draft.find_division(name), reusable, free, held, total)
     if total > len(held):
         try:
             affinity = get_numa_affinity(container)
@@ -99,15 +93,6 @@ def _find_numa_nodes(draft: ResizeDraft) -> NodeMask:
     for blocks in (*draft.memory.values(), *draft.memory_before.values()):
         nodes |= nodes_of(blocks)
     return nodes
-
-
-def _count_reused_cpus(manager: CPUManager, reusable: CPUSet, others: CPUSet, count: int) -> int:
-    """Return how many of `count` CPUs to take from `reusable`: as many as possible, if `others` can provide the rest."""
-    most = min(count, len(reusable))
-    if not manager.searches_cores:
-        return most
-    rests = whole_core_counts(manager.topology, others, count)
-    return next((each for each in whole_core_counts(manager.topology, reusable, count) if count - each in rests), most)
 
 
 def _find_memory_requests(draft: ResizeDraft) -> dict[str, Request]:

@@ -65,6 +65,8 @@ def _parse(body: bytes) -> Field:
 def _decode_pod(arguments: Field) -> UnscheduledPod | None:
     if not isinstance(document := arguments["Pod"].value, dict):
         raise arguments["Pod"].error("must be an object")
+    if arguments["Pod"].get("spec").get("nodeName").text():
+        return None  # the scheduler preempts for a deferred resize (KEP-5836), and the pod is not new to its node
     return decode_pending_pod(document)
 
 

@@ -127,6 +127,13 @@ def test_each_verb_answers_in_the_schedulers_format(idle):
     assert b'pinfold_extender_nodes{state="exact"} 1.0' in idle.request("GET", "/metrics").body
 
 
+def test_running_pod_does_not_block_the_preemption_for_its_own_resize(idle):
+    resized, proposed = unbound("a", "8"), {"n1": {"Pods": [{"UID": "victim"}]}}
+    resized["spec"]["nodeName"] = "n1"
+    assert idle.call("preempt", Pod=resized, NodeNameToMetaVictims=proposed) == {"NodeNameToMetaVictims": proposed}
+    assert idle.call("filter", Pod=resized, NodeNames=["n1"]) == {"NodeNames": ["n1"]}
+
+
 def test_nominated_node_is_resolvable_while_its_victim_terminates(cluster):
     victim = pod("victim", 2, "4", metadata={"deletionTimestamp": "2027-01-01T00:00:00Z"})
     cluster.events.put(event("ADDED", victim))

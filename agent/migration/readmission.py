@@ -9,7 +9,7 @@ managers.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from math import ceil
@@ -22,6 +22,7 @@ from agent.config.load import ConfigError
 from agent.config.schema import Config
 from agent.formats.stored.kubelet_files.device_manager import AssignedDevices
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union_of
+from agent.model.device_counts import count_on_nodes
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod, QOSClass, is_pod_level_resource, most_at_once
 from agent.model.quantity import ZERO
@@ -56,8 +57,8 @@ class RunningNode:
     pods: Sequence[PodRecord]  # those that the kubelet admits, oldest first, with the sizes that it has allocated
     devices: AssignedDevices | None = None  # None if they are unknown
     has_narrow_devices: bool = False  # whether a strict policy has chosen them, and so on the fewest NUMA nodes
-    # the node's devices by resource, if `has_narrow_devices` is only assumed and must be checked against them
-    device_counts: Mapping[str, int] = field(default_factory=dict)
+    is_policy_assumed: bool = False  # `has_narrow_devices` is only assumed, and must be checked against `device_counts`
+    device_counts: Mapping[str, int] = field(default_factory=dict)  # the node's registered devices by resource
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,22 +223,41 @@ def _has_preferred_hint(kubelet: StartingKubelet, grants: Grants, pod: Pod, cont
         return True
     if managers.topology.name is TopologyPolicyName.SINGLE_NUMA_NODE or any(hint != nodes for hint in memory_hints):
         return False
-    if not all(_is_preferred_for_devices(kubelet.node, nodes, resource, own) for resource, own in devices.items()):
-        return False
+    for resource, resource_masks in devices.items():
+        if set(resource_masks) != {1 << numa for numa in node_ids(nodes)}:
+            return False
+        # An init container shares its devices with later containers, so they must not be added up.
+        sizes = ((each.kind, len(_list_devices(kubelet.node, pod, [each], resource))) for each in containers)
+        if not _needs_as_many_nodes(kubelet.node, nodes.bit_count(), resource, most_at_once(sizes)):
+            return False
     return managers.cpu is None or not count or _is_preferred_for_cpus(managers.cpu, nodes, count)
 
 
-def _is_preferred_for_devices(node: RunningNode, nodes: NodeMask, resource: str, masks: Sequence[NodeMask]) -> bool:
-    """Return whether these devices are on all of several NUMA nodes, and an empty machine needs as many for them.
+def _list_devices(node: RunningNode, pod: Pod, containers: Iterable[Container], resource: str) -> list[NodeMask]:
+    assigned = node.devices or {}
+    return [mask for each in containers for mask in assigned.get((pod.uid, each.name), {}).get(resource, ())]
 
-    The kubelet's checkpoint does not say where the free devices are. However they are distributed, the NUMA nodes with the most
-    devices have at least as many as with an even distribution.
+
+def _needs_as_many_nodes(node: RunningNode, width: int, resource: str, count: int) -> bool:
+    """Return whether an empty machine needs `width` NUMA nodes for `count` devices, so that their hint is preferred.
+
+    The kubelet's checkpoint does not say where the free devices are. If fewer NUMA nodes lack devices even with all the free
+    ones, it does not matter which policy chose the devices.
     """
-    if not node.has_narrow_devices or set(masks) != {1 << numa for numa in node_ids(nodes)}:
-        return False
-    fewer_nodes = nodes.bit_count() - 1
-    per_node, remainder = divmod(node.device_counts.get(resource, 0), len(node.machine.numa_nodes))
-    return len(masks) > fewer_nodes * per_node + min(fewer_nodes, remainder)
+    registered, fewer_nodes = node.device_counts.get(resource, 0), width - 1
+    located: list[NodeMask] = []
+    for record in node.pods:
+        lasting = [each for each in record.pod.containers if each.kind is not ContainerKind.INIT]
+        if record.pod.name or len(lasting) == 1:  # any container of an unseen pod can be an init container
+            located += _list_devices(node, record.pod, lasting, resource)
+    by_node = sorted((count_on_nodes(located, 1 << numa) for numa in node.machine.numa_nodes), reverse=True)
+    if registered >= max(len(located), 1) and count > sum(by_node[:fewer_nodes]) + registered - len(located):
+        return True
+    if not node.has_narrow_devices or not node.is_policy_assumed:
+        return node.has_narrow_devices
+    # However they are distributed, the NUMA nodes with the most devices have at least as many as with an even distribution.
+    per_node, remainder = divmod(registered, len(node.machine.numa_nodes))
+    return count > fewer_nodes * per_node + min(fewer_nodes, remainder)
 
 
 def _find_hinting_blocks(kubelet: StartingKubelet, grants: Grants, pod: Pod, container: Container) -> Blocks:

@@ -54,7 +54,8 @@ def read_running_node(config: Config, state: State, kubelet: Kubelet, version: s
         list_running_pods(state, allocated, alive),
         devices,
         has_narrow_devices=device_policy == "restricted",
-        device_counts={} if kubelet.last_topology_policy else registered,
+        is_policy_assumed=not kubelet.last_topology_policy,
+        device_counts=registered,
     )
 
 

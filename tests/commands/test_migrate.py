@@ -253,9 +253,11 @@ def run_pod_with_gpus(folder, kubelet, gpus, gpus_per_node):
     return node
 
 
-@pytest.mark.parametrize(("before", "policy"), [({}, "none"), (RESTRICTED, "static")])
-def test_new_topology_policy_is_checked_against_the_one_that_chose_the_devices(tmp_path, logged, before, policy):
-    node = run_pod_with_gpus(tmp_path, before, (4, 2), 4)
+@pytest.mark.parametrize(
+    ("before", "gpus", "policy"), [({}, (4, 2), "none"), (RESTRICTED, (4, 2), "static"), ({}, (4, 4), "static")]
+)
+def test_new_topology_policy_is_checked_against_the_one_that_chose_the_devices(tmp_path, logged, before, gpus, policy):
+    node = run_pod_with_gpus(tmp_path, before, gpus, 4)
     node.migration.poll()
     node.put(CONFIG, document(RESTRICTED))  # the running kubelet has not read this
     node.restart(STATIC | RESTRICTED)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -256,6 +257,31 @@ def test_kubelet_starts_on_many_numa_nodes(count, minor, printed):
 )
 def test_device_on_another_numa_node_weakens_the_policy(masks, weakened):
     assert check_rollback(replace(run(SINGLE, pinned("a", 2)), devices={("a", "app"): {GPU: masks}})) == weakened
+
+
+def keeps_restricted(node, devices, registered):
+    """Return whether the plan keeps `restricted`, although another policy has chosen these GPUs."""
+    by_container = {key: {GPU: (0b01,) * first + (0b10,) * second} for key, (first, second) in devices.items()}
+    running = replace(node.running(36), devices=by_container, device_counts={GPU: registered})
+    return RESTRICTED.items() <= plan_rollback(running, {}, node.wanted(36)).settings.values.items()
+
+
+def test_restricted_stays_exactly_if_no_position_of_the_free_devices_lets_one_numa_node_suffice():
+    node = run(RESTRICTED, named("a", app("cpu=1")), named("b", app("cpu=1")))
+    for first, second, other, free in product((1, 3, 4), (1, 2, 4), (0, 2), (0, 1, 2)):
+        is_safe = all(
+            first + second > max(first + beside_first, second + other + free - beside_first)
+            for beside_first in range(free + 1)
+        )
+        devices = {("a", "app"): (first, second), ("b", "app"): (0, other)}
+        assert keeps_restricted(node, devices, first + second + other + free) == is_safe, (devices, free)
+
+
+def test_devices_that_an_init_container_shares_with_an_app_container_count_once():
+    node = run(RESTRICTED | POD_SCOPE, named("a", init("cpu=1"), app("cpu=1")))
+    devices = {("a", "init"): (1, 1), ("a", "app"): (1, 1)}
+    assert keeps_restricted(node, devices, 2)
+    assert not keeps_restricted(node, devices, 4)
 
 
 @pytest.mark.parametrize(("mark", "printed"), [(None, SINGLE), (PodProblem("Misaligned", ""), BEST_EFFORT)])

@@ -75,6 +75,8 @@ class ManagerConfig:
     removes_pod_quotas: bool = True
     # False in the decision logs and reports of releases up to 0.6.0, which allocate within the merged hint alone
     divides_cpus: bool = True
+    # False in the decision logs and reports of releases up to 0.8.0, where a pod without devices has the kubelet's order
+    reorders_init_containers: bool = True
 
 
 class PlacementHint(StrEnum):

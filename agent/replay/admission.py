@@ -11,7 +11,7 @@ from agent.formats.results.allocations import block_objects
 from agent.formats.stored.decision_record import decode_devices, decode_reservations
 from agent.formats.stored.state import decode_grants
 from agent.formats.workloads.pods import decode_pod
-from agent.model.cpuset import node_ids
+from agent.model.cpuset import CPUSet, node_ids
 from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
@@ -63,6 +63,8 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
         return _replay_from_previous_state(record_input, context)
     machine = context.machine(record_input["topology"])
     config = dict(record_input["config"])
+    if "before" not in record_input:  # only the daemon's records say which rules their release had
+        config.setdefault("reorders_init_containers", True)
     managers, error = start_or_error(machine, decode_config(config))
     if managers is None:
         return {"init": error, "ops": [{} for _ in record_input["ops"]], **error}
@@ -70,7 +72,8 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     if "before" in record_input:
         _load_initial_state(node, record_input)
         context.last = (context.current, node)
-    init = {**cpu_facts(managers), "state": encode_grants(node.grants)}
+    numa_cpus = {str(numa): str(CPUSet(mask)) for numa, mask in machine.topology.numa_masks.items()}
+    init = {**cpu_facts(managers), "numa_cpus": numa_cpus, "state": encode_grants(node.grants)}
     return {"init": init, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
 
 

@@ -21,6 +21,7 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.quantity import Quantity
 from agent.policy.admission.pod import NO_LOCALITY
 from agent.policy.allocation.pod_level import POD_SCOPE_REJECTION
+from agent.policy.refusal import TopologyAffinityError
 from agent.replay.runner import BAD_RECORD, JSONObject
 
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")
@@ -162,12 +163,52 @@ def _exceeds_upstream_numa_limit(record: JSONObject, output: JSONObject) -> bool
     return bool(_TOO_MANY_NODES.match(text)) and bool(served)
 
 
+def _serves_init_containers_last(record: JSONObject, output: JSONObject) -> bool:
+    """Return whether the first difference is a better aligned pod. The states then differ, so the rest must only be safe."""
+    given, ops = record["input"], output.get("ops") or []
+    if given.keys() & {"before", "follows"} or record.get("want") is None or len(ops) != len(given["ops"]):
+        return False  # an agent's own log has the rules of its release
+    config = given["config"]
+    if (config.get("topology_policy") or "none") == "none" or config.get("topology_scope") == "pod":
+        return False
+    for index, (have, want) in enumerate(zip(ops, record["want"]["ops"], strict=False)):
+        if compare(have, _strip_message_details(want)):
+            is_equal_before = _compare_admission_result({**record, "parity_until": index}, output) is None
+            return is_equal_before and _is_better_aligned(have, want, output["init"]["numa_cpus"])
+    return False
+
+
+def _is_better_aligned(have: JSONObject, want: JSONObject, numa_cpus: Mapping[str, str]) -> bool:
+    """Return whether a pod with an init container is aligned unlike in `want`, or on fewer NUMA nodes."""
+    if not have.get("admitted") or all(each["kind"] != "init" for each in have["pod"]["containers"]):
+        return False
+    if not want["admitted"]:
+        return bool(want["reason"] == TopologyAffinityError.reason)
+
+    def count_numa_nodes(outcome: JSONObject) -> int:
+        count = 0
+        for container in outcome["pod"]["containers"]:
+            if container["kind"] != "init":
+                cpus = CPUSet.parse(container["assigned_cpus"] or "")
+                nodes = {int(node) for node, own in numa_cpus.items() if CPUSet.parse(own) & cpus}
+                count += len(nodes.union(container["run_mems"] or ()))
+        return count
+
+    return count_numa_nodes(have) < count_numa_nodes(want)
+
+
 KNOWN: tuple[KnownDifference, ...] = (
     KnownDifference(
         "more-numa-nodes",
         "pinfold bounds the cost of generating and merging hints, so it supports more NUMA nodes than upstream",
         frozenset({"startup", "topology_hints"}),
         _exceeds_upstream_numa_limit,
+    ),
+    KnownDifference(
+        "init-containers-last",
+        "app containers and sidecars choose their NUMA nodes first, if that aligns a pod with init containers better",
+        frozenset({"admission"}),
+        _serves_init_containers_last,
     ),
 )
 

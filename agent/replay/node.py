@@ -33,6 +33,7 @@ def decode_config(config: JSONObject) -> ManagerConfig:
         isolated_cpus=CPUSet.parse(config.get("isolated_cpus") or ""),
         confined_cpus=tuple(map(CPUSet.parse, config.get("confined_cpus") or ())),
         divides_cpus=config.get("divides_cpus") is True,
+        reorders_init_containers=config.get("reorders_init_containers") is True,
     )
 
 

@@ -15,9 +15,11 @@ from agent.fleet.rebuilt_state import RebuiltState
 from agent.fleet.room import NO_DEVICES
 from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import decode_templates
+from agent.formats.workloads.pods import encode_pod
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.tokens.cpu_tokens import count_free_tokens
 from tests.fleet.agents import Worker
 from tests.fleet.fitting import ALLOCATABLE, GPU, fit, fit_on_node, manifest, spec, workload
 from tests.fleet.kubelets import Node, job
@@ -38,7 +40,11 @@ def gpu_worker(held=(), kubelet="single-numa-node", policy="single-numa-node", *
 
 
 def explained(worker, cpus, limits):
-    text = json.dumps(manifest("Deployment", spec(str(cpus), limits))).encode()
+    return explain_spec(worker, spec(str(cpus), limits))
+
+
+def explain_spec(worker, pod_spec):
+    text = json.dumps(manifest("Deployment", pod_spec)).encode()
     templates = decode_templates(text, "web.yaml", gates=worker.managers.gates).templates
     capacity = NodeCapacity(worker.capacity.capacity, worker.capacity.allocatable)
     (found,) = explain_each(worker.managers, capacity, worker.state, templates, devices=worker.devices)
@@ -146,6 +152,40 @@ def test_fit_explain_and_the_extender_leave_room_beside_the_gpu_of_an_unpinned_p
     worker.run(pod)
     assert predicted == {worker.state.grants.cpu.held} == {CPUSet.parse("1-3")}
     assert str(rebuilt.release(["p0"]).predict(pod).verdict.grants.cpu.held) == "8-10"
+
+
+@pytest.mark.parametrize("gpus", [0, 1])
+def test_fit_explain_the_extender_and_the_tokens_agree_on_a_pod_with_an_init_container(gpus):
+    """The first NUMA node has room for the init container alone. For a pod without devices, that is node 1."""
+    held = [(4, 1, 0)] if gpus else [(5, 1, 1)]
+    worker, numa = gpu_worker(held, has_tokens=True), gpus
+    small, large = "cpu=1 memory=1Gi", "cpu=6 memory=1Gi" + f" {GPU}=1 {CPU_TOKENS}=6" * gpus
+    pod = named("web", init(small, small), app(large, large))
+    pod_spec = encode_pod(pod)["spec"]
+    inputs = decode_admission_inputs(worker.topology()["metadata"]["annotations"][ADMISSION])
+    predicted = {
+        fit_on_node(worker, pod_spec, allocatable=ALLOCATABLE).cpus,
+        explain_spec(worker, pod_spec).verdict.grants.cpu.held - worker.state.grants.cpu.held,
+        RebuiltState.of(inputs, {}, NO_DETAILS).predict(pod).verdict.grants.cpu.held,
+    }
+    if gpus:
+        tokens = {"web": frozenset(f"{numa}-{index}" for index in range(6))}
+        own = {"web": {"app": {GPU: (1 << numa,)}}}
+        worker.devices = replace(worker.devices, pods={**worker.devices.pods, **own}, tokens=tokens)
+    worker.run(pod)
+    assert predicted == {worker.state.grants.cpu.held_by("web")} == {CPUSet.parse("8-13" if gpus else "1-6")}
+    assert count_free_tokens(worker.managers, worker.state, worker.devices) == ({0: 3, 1: 2} if gpus else {0: 1, 1: 3})
+
+
+def test_fit_keeps_the_kubelets_order_of_init_containers_for_an_agent_of_0_8_0():
+    worker = Worker(node(regular(16, numa=2), topology_policy="single-numa-node"))
+    pod_spec = spec("8", initContainers=[spec("1")["containers"][0] | {"name": "setup"}])
+    assert str(fit_on_node(worker, pod_spec).cpus) == "8-15"
+    topology = worker.topology()
+    inputs = json.loads(topology["metadata"]["annotations"][ADMISSION])
+    del inputs["config"]["reorders_init_containers"]
+    topology["metadata"]["annotations"][ADMISSION] = json.dumps(inputs)
+    assert fit_on_node(worker, pod_spec, agent=worker.node_view(topology)).fits == "No"
 
 
 def test_a_pod_level_pod_may_get_tokens_for_all_its_cpus_also_in_scope_container():

@@ -122,6 +122,13 @@ CASES = {
         set(),
         {},
     ),
+    "init containers served last": Case(
+        SINGLE | MEMORY,
+        [pinned("a", 10), named("b", sidecar(*size(2)), init(*size(1, "1Gi")), app(*size(12)))],
+        set(),
+        {},
+    ),
+    "init container on two NUMA nodes": Case(RESTRICTED, [named("a", init(*size(20)), app(*size(4)))], set(), {}),
     "waiting resize": Case(SINGLE | POD_SCOPE, [pinned("a", 8), pinned("b", 6), pinned("a", 10)], {"a"}, BEST_EFFORT),
     "pod-level allocations": Case(
         SINGLE | POD_SCOPE | GATE, [pod_level("a", 10, 6), pod_level("b", 4)], {"a", "b"}, NO_GATE

@@ -7,9 +7,12 @@ from typing import Any
 
 import pytest
 
+from agent.formats.workloads.pods import encode_pod
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from tests.replay.recorded import RECORDS, differences, ids, lines
+from tests.support.nodes import named
+from tests.support.pods import guaranteed, init
 from tests.support.shared import KUBELET
 
 OURS = RECORDS / "admission.jsonl"
@@ -60,6 +63,43 @@ def test_failed_restart_rejects_new_pods_but_still_applies_removals() -> None:
     assert again["readmitted"] == []
 
 
+def record_init_pod(policy: str, **config: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a record with the kubelet's results, and pinfold's. The app container fits only on the second NUMA node."""
+    cpus = [{"id": cpu, "core": cpu, "socket": cpu // 4, "numa": cpu // 4} for cpu in range(8)]
+    small = "cpu=1 memory=1Gi"
+    pods = named("a", guaranteed("1")), named("b", init(small, small), guaranteed("3")), named("c", guaranteed("1"))
+    given = {
+        "topology": {"cpus": cpus, "numa_memory": {"0": {}, "1": {}}},
+        "config": {**STATIC, "topology_policy": policy},
+        "ops": [{"op": "admit", "pod": encode_pod(pod)} for pod in pods],
+    }
+    record = {"kind": "admission", "id": "x", "input": given}
+    kubelet = {**given, "config": {**given["config"], "reorders_init_containers": False}}
+    want = answer({**record, "input": kubelet}, Context())["output"]
+    line = answer(record, Context())
+    given["config"] |= config
+    return {**record, "want": want}, line
+
+
+@pytest.mark.parametrize("policy", ["best-effort", "single-numa-node"])
+def test_better_aligned_pod_with_an_init_container_is_a_known_difference(policy: str) -> None:
+    tally = Tally()
+    assert check(*record_init_pod(policy), tally) is None
+    assert tally == Tally(known=1)
+
+
+def test_no_other_difference_of_a_pod_with_an_init_container_is_known() -> None:
+    record, line = record_init_pod("best-effort")
+    assert check({**record, "want": line["output"]}, {**line, "output": record["want"]}, Tally()), "more NUMA nodes"
+    assert check(*record_init_pod("best-effort", topology_scope="pod"), Tally())
+    record, line = record_init_pod("single-numa-node")
+    record["want"]["ops"][1]["reason"] = "SMTAlignmentError"
+    assert check(record, line, Tally())
+    record, line = record_init_pod("single-numa-node")
+    line["output"]["ops"][2]["state"]["cpu_entries"]["c"]["app"] = "4"
+    assert check(record, line, Tally()), "a later pod shares a CPU"
+
+
 def test_unknown_operation_returns_error() -> None:
     assert "unknown op 'evict'" in replay_ops({"op": "evict"})["error"]
 
@@ -71,5 +111,5 @@ def test_unknown_operation_returns_error() -> None:
 def test_recorded_admission_scenarios_match(name: str) -> None:
     tally, found = differences(KUBELET / f"{name}.jsonl.gz")
     assert found == []
-    assert tally.known == 0
+    assert tally.known < tally.ok / 20
     assert tally.ok > 30

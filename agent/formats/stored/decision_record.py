@@ -264,6 +264,7 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
         **({"isolated_cpus": str(config.isolated_cpus)} if config.isolated_cpus else {}),
         **({"confined_cpus": list(map(str, config.confined_cpus))} if config.confined_cpus else {}),
         **({"divides_cpus": True} if config.divides_cpus else {}),
+        **({"reorders_init_containers": True} if config.reorders_init_containers else {}),
     }
 
 

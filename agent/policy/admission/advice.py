@@ -26,7 +26,6 @@ from agent.policy.admission.explain import (
 from agent.policy.admission.own_memory import describe_own_conflict
 from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.admission.referral import depends_on_size, hint_without_size, name_devices
-from agent.policy.allocation.misalignment import OR_POD_SCOPE
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import ResizeReservation, fresh, hold_back, holds, without_reserved
@@ -121,8 +120,6 @@ def advised(
     trials = AdmissionTrials(managers, node, state, pod, hugepages, devices, amounts or PodAmounts())
     if depends_on_size(refused):
         refused = _with_capacity_advice(trials, _without_reserved_amounts(trials, refused))
-    elif OR_POD_SCOPE in refused.hint and not trials.fits_in_pod_scope():
-        refused = replace(refused, hint=refused.hint.replace(OR_POD_SCOPE, ""))
 
     def admit(trial_pod: Pod, trial_devices: PodDevices | None) -> AdmissionResult:
         return admit_pod(managers, node, state, trial_pod, devices=trial_devices, amounts=amounts)

@@ -4,6 +4,7 @@ Start in scopes.py: `admit` aligns each container or the whole pod, and allocate
 as a whole. pod_level.py divides a pod-level allocation among the containers, misalignment.py explains a
 `TopologyAffinityError`, and result.py defines the result. `agent.policy.admission` adds the node's other checks.
 locality.py finds what draws a pod with devices to some NUMA nodes, for `agent.policy.cpumanager.node_choice`.
-demands.py shares their CPUs among its containers, init_containers.py reuses them, and gpu_memory.py lets its memory follow them.
+demands.py shares their CPUs among its containers, and gpu_memory.py lets its memory follow them.
+init_containers.py serves init containers last, so that the other containers choose the NUMA nodes.
 device_causes.py explains why a device is remote, and unpinned_gpus.py covers the containers with GPUs in the shared pool.
 """

@@ -62,6 +62,11 @@ class AdmissionDraft:
     devices: PodDevices | None = None  # see `DeviceHints.source`
     pod_nodes: NodeMask = 0  # see `choose_pod_nodes`
     serves_init_last: bool = False  # see `agent.policy.allocation.init_containers`
+    home: NodeMask = 0  # the NUMA nodes that have room for the whole pod; they win a tie
+
+    def restart(self, *, serves_init_last: bool = False) -> AdmissionDraft:
+        """Return a separate draft for another attempt. Call this before anything is allocated."""
+        return replace(self, cpus={}, memory={}, affinities={}, merges=[], serves_init_last=serves_init_last)
 
     @property
     def aligned_containers(self) -> list[Container]:
@@ -188,7 +193,7 @@ class AdmissionDraft:
         unused = self._find_unused_prediction()
         devices = self.devices or PodDevices()
         scarce = self._find_scarce_memory(container)
-        if not (scarce or unused or has_strategy or devices.unpinned or devices.claimed_nodes):
+        if not (scarce or unused or self.home or has_strategy or devices.unpinned or devices.claimed_nodes):
             return None
         utilizations = self._find_utilizations(providers) if has_strategy else {}
 
@@ -196,6 +201,7 @@ class AdmissionDraft:
             return (
                 (nodes & scarce).bit_count(),
                 *rank_by_prediction(unused, asked, nodes),
+                (nodes & ~self.home).bit_count() if self.home else 0,
                 *locality.rank_by_devices(self.managers, devices, self.shared_pool, nodes, asked.get(CPU, 0)),
                 rank_by_strategy(policy, utilizations, nodes),
             )

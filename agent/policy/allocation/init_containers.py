@@ -1,7 +1,11 @@
-"""Allocates the init containers of a pod with devices after its other containers, whose CPUs and memory they reuse.
+"""Allocates a pod's init containers after its other containers, whose CPUs and memory they reuse.
 
-The kubelet serves an init container first, on the lowest NUMA node. If the app container then goes beside its devices, the pod
-holds both allocations, which can be twice its request.
+The kubelet serves an init container first, on the lowest NUMA node, and every later hint must include that node. An init
+container of 1 CPU can thus split an app container of 26, although another node is empty (kubernetes#94220, #110306, #123816).
+A pod without devices gets the other order if that aligns it better.
+
+A pod with devices always tries that order first. If its app container went beside its devices after the init container, the pod
+would hold both allocations, which can be twice its request.
 """
 
 from __future__ import annotations
@@ -12,23 +16,28 @@ from itertools import chain
 from typing import TypeVar
 
 from agent.model.cpuset import CPUSet, NodeMask, union_of
-from agent.model.pod import Pod
+from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import nodes_of
 from agent.policy.allocation.draft import AdmissionDraft
 from agent.policy.allocation.locality import find_division, find_followed_devices, without_devices
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.allocation.unpinned_gpus import leave_room
 from agent.policy.cpumanager.division import Division, grow_divided
 from agent.policy.cpumanager.reuse import find_reusable_cpus, reuse_cpus
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.managers import Managers
+from agent.policy.memorymanager.growth import staying_hints
 from agent.policy.memorymanager.init_blocks import place_init_blocks
-from agent.policy.memorymanager.static import Request
+from agent.policy.memorymanager.static import Request, release
 from agent.policy.peak import find_init_shortage, list_init_containers
-from agent.policy.refusal import AllocationError
-from agent.policy.topologymanager.devices import numa_nodes_of_devices
-from agent.policy.topologymanager.hints import Hint
+from agent.policy.refusal import AllocationError, TopologyAffinityError
+from agent.policy.topologymanager.devices import DeviceHints, numa_nodes_of_devices
+from agent.policy.topologymanager.hints import Hint, ProviderHints
+from agent.policy.topologymanager.merge import merge
+from agent.policy.topologymanager.options import TopologyScope
+from agent.policy.topologymanager.providers import cpu_hints
 
 _Value = TypeVar("_Value")
 
@@ -43,6 +52,36 @@ def serves_init_containers_last(managers: Managers, devices: PodDevices | None, 
     return all(nodes.get(name, 0) in (0, of_others) for name in init)
 
 
+def may_gain_from_other_order(managers: Managers, pod: Pod, devices: DeviceHints, usual: AdmissionResult) -> bool:
+    """Return whether init containers may be why `usual`, the result of the kubelet's order, is rejected or split."""
+    init = list_init_containers(pod)
+    if not init or not managers.aligned or not managers.config.reorders_init_containers:
+        return False
+    if managers.effective_scope is TopologyScope.POD or any(name in devices.containers for name in init):
+        return False
+    if not usual.admitted:
+        return usual.reason == TopologyAffinityError.reason
+    return any(count > 1 for count in _count_numa_nodes(managers, pod, usual))
+
+
+def is_better_aligned(managers: Managers, pod: Pod, other: AdmissionResult, usual: AdmissionResult) -> bool:
+    """Return whether only `other` admits the pod, or it has the app containers and sidecars on fewer NUMA nodes."""
+    if not (other.admitted and usual.admitted):
+        return other.admitted
+    return sum(_count_numa_nodes(managers, pod, other)) < sum(_count_numa_nodes(managers, pod, usual))
+
+
+def _count_numa_nodes(managers: Managers, pod: Pod, result: AdmissionResult) -> list[int]:
+    """Return the number of NUMA nodes on which each app container and sidecar has CPUs or memory."""
+    cpus, memory = result.grants.cpu.entries.get(pod.uid, {}), result.grants.memory.entries.get(pod.uid, {})
+    counts = []
+    for container in pod.containers:
+        if container.kind is not ContainerKind.INIT:
+            nodes = numa_nodes_of(managers.machine.topology, cpus.get(container.name, CPUSet())) or 0
+            counts.append((nodes | nodes_of(memory.get(container.name, ()))).bit_count())
+    return counts
+
+
 def allocate_init_containers(draft: AdmissionDraft, requests: ExclusiveRequests) -> None:
     """Give each init container what the others have, and only then free CPUs and memory beside that.
 
@@ -51,20 +90,39 @@ def allocate_init_containers(draft: AdmissionDraft, requests: ExclusiveRequests)
     managers = draft.managers
     with_devices = draft.devices.containers if draft.devices else {}
     aligned = [hint.affinity or 0 for name, hint in draft.affinities.items() if name in {*draft.cpus, *with_devices}]
-    for name in list_init_containers(draft.pod):
-        if managers.cpu is not None and name in requests.cpus:
-            _allocate_cpus(draft, name, requests.cpus[name])
+    is_strict = managers.topology.name.is_strict
+    init = list_init_containers(draft.pod)
+    counts = {name: requests.cpus[name] for name in init if managers.cpu is not None and name in requests.cpus}
+    for name in sorted(counts, key=lambda name: -counts[name]):  # each reuses the CPUs of those before it
+        _allocate_cpus(draft, name, counts[name])
+    for name in init:
         nodes = numa_nodes_of(managers.machine.topology, draft.cpus.get(name, CPUSet())) or 0
         if managers.memory is not None and name in requests.memory:
             _allocate_memory(draft, name, requests.memory[name], nodes)
         nodes |= nodes_of(draft.memory.get(name, ()))
-        is_strict = managers.topology.name.is_strict
-        if is_strict and all(nodes & ~hint for hint in aligned):
+        if not nodes:
+            continue
+        is_preferred = _has_preferred_hint(draft, name, requests)
+        if is_strict and not is_preferred and all(nodes & ~hint for hint in aligned):
             raise AllocationError(f"init container {name} does not fit on the NUMA nodes of another container")
-        if nodes:
-            draft.affinities[name] = Hint(nodes, is_strict)
+        draft.affinities[name] = Hint(nodes, is_strict or is_preferred)
     draft.cpus, draft.memory = _in_spec_order(draft.pod, draft.cpus), _in_spec_order(draft.pod, draft.memory)
     draft.affinities = _in_spec_order(draft.pod, draft.affinities)
+
+
+def _has_preferred_hint(draft: AdmissionDraft, name: str, requests: ExclusiveRequests) -> bool:
+    """Return whether an init container's allocation is aligned by itself. That is not enough in a pod with devices."""
+    managers, machine = draft.managers, draft.managers.machine
+    if find_followed_devices(managers, draft.devices, ""):
+        return False
+    providers: list[ProviderHints] = []
+    if managers.cpu is not None and (cpus := draft.cpus.get(name)):
+        by_socket = managers.cpu.options.align_by_socket
+        providers.append({"cpu": cpu_hints(machine.topology, CPUSet(), cpus, len(cpus), align_by_socket=by_socket)})
+    if blocks := draft.memory.get(name):
+        without_pod = release(draft.machine, tuple(chain(*draft.memory.values())))
+        providers.append(staying_hints(without_pod, requests.memory[name], nodes_of(blocks)))
+    return merge(machine.numa_mask, machine.distances, managers.topology, providers).best.preferred
 
 
 def _allocate_cpus(draft: AdmissionDraft, name: str, count: int) -> None:
@@ -87,9 +145,9 @@ def _allocate_cpus(draft: AdmissionDraft, name: str, count: int) -> None:
 
 def _find_init_division(draft: AdmissionDraft, name: str) -> Division:
     """An init container without devices is not divided like the pod's GPUs, but stays near them."""
-    assert draft.devices is not None
     managers, machine = draft.managers, draft.managers.machine
-    division = find_division(managers, PodDevices({name: draft.devices.containers.get(name, {})}), name)
+    own = draft.devices.containers.get(name, {}) if draft.devices else {}
+    division = find_division(managers, PodDevices({name: own}), name)
     if division is None:
         near = numa_nodes_of_devices(find_followed_devices(managers, draft.devices, "")) & machine.numa_mask
         division = without_devices(machine)

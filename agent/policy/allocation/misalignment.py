@@ -20,9 +20,6 @@ from agent.policy.topologymanager.merge import Considered, Merged, deciding
 from agent.policy.topologymanager.options import TopologyPolicyName
 
 _LISTED_NODES = 8  # the maximum number of NUMA nodes in a rejection message; `explain` lists every node
-OR_POD_SCOPE = (
-    ", or set topologyManagerScope: pod"  # a part of a hint, which the advice removes if a trial fails with it
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +53,7 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
         if item.resource in now.asked
     ]
     note = f": {'; '.join(numbers)}" if numbers else ""
-    rule = _describe_violated_rule(managers, decided, names)
-    if hint := _describe_tie_to_init_containers(decided, now):
-        return Misalignment(note, rule, hint)
+    rule = _describe_violated_rule(managers, decided, names) + _describe_tie_to_init_containers(decided, now)
     return Misalignment(note, rule, "request another size, or delete other pods", Shortage())
 
 
@@ -116,12 +111,8 @@ def _describe_violated_rule(
 
 
 def _describe_tie_to_init_containers(blocking_resources: Sequence[Considered], situation: Situation) -> str:
-    """Return a hint if the CPUs of an init container tie the pod to a NUMA node; otherwise ""."""
+    """Return the end of the rule if the CPUs of an init container tie the pod to a NUMA node; otherwise ""."""
     cpu = next((item.hints for item in blocking_resources if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
-        return (
-            f"later containers reuse the CPUs of init container {', '.join(situation.anchors)}, so they must use NUMA node "
-            f"{format_list(cpu.required)}: request fewer CPUs for them{OR_POD_SCOPE}; "
-            "alternatively, make the init container's CPU request fractional, or larger than that NUMA node can provide"
-        )
+        return f" beside init container {', '.join(situation.anchors)} on NUMA node {format_list(cpu.required)}"
     return ""

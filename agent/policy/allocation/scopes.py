@@ -7,6 +7,7 @@ Source: kubelet cm/topologymanager scope_container.go, scope_pod.go, scope_none.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 
@@ -17,7 +18,12 @@ from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft, find_prediction
 from agent.policy.allocation.gpu_memory import extend_memory
-from agent.policy.allocation.init_containers import allocate_init_containers, serves_init_containers_last
+from agent.policy.allocation.init_containers import (
+    allocate_init_containers,
+    is_better_aligned,
+    may_gain_from_other_order,
+    serves_init_containers_last,
+)
 from agent.policy.allocation.locality import sort_by_devices
 from agent.policy.allocation.pod_level import admit_pod_level
 from agent.policy.allocation.result import AdmissionResult
@@ -213,12 +219,19 @@ def _try_admit(
 ) -> AdmissionResult:
     """Try to admit the pod, taking each container's CPUs from the pool (ordinary or isolated) chosen in `draft.kinds`."""
     draft.numa_order, draft.devices = devices.order, devices.source
-    is_pod_level = requests.pod_level and draft.managers.effective_scope is TopologyScope.POD
-    if not is_pod_level and serves_init_containers_last(draft.managers, draft.devices, draft.pod):
-        first = replace(draft, cpus={}, memory={}, affinities={}, merges=[], serves_init_last=True)
-        if (result := _allocate(first, grants, requests, devices)).admitted:
-            return result
-    return _allocate(draft, grants, requests, devices)
+    managers, pod = draft.managers, draft.pod
+    is_pod_level = requests.pod_level and managers.effective_scope is TopologyScope.POD
+    if not is_pod_level and serves_init_containers_last(managers, draft.devices, pod):
+        result = _allocate(draft.restart(serves_init_last=True), grants, requests, devices)
+        return result if result.admitted else _allocate(draft, grants, requests, devices)
+    usual = _allocate(draft.restart(), grants, requests, devices)
+    if not may_gain_from_other_order(managers, pod, devices, usual):
+        return usual
+    with suppress(Refusal):  # its containers may still fit on different NUMA nodes
+        whole = _merge_pod_hints(draft.restart(), requests, devices)
+        draft.home = (whole.affinity or 0) if whole.preferred else 0
+    other = _allocate(draft.restart(serves_init_last=True), grants, requests, devices)
+    return other if is_better_aligned(managers, pod, other, usual) else usual
 
 
 def _allocate(
@@ -263,15 +276,19 @@ def _admit_containers(draft: AdmissionDraft, requests: ExclusiveRequests, device
 
 def _admit_in_pod_scope(draft: AdmissionDraft, requests: ExclusiveRequests, devices: DeviceHints) -> None:
     """Choose one NUMA affinity for the whole pod, then allocate each container's resources within it (pod scope)."""
-    pod = draft.pod
-    peak = find_peak(pod, requests.cpus, requests.memory)
-    request = peak.memory if requests.memory else None
-    providers = [devices.pod, draft.cpu_provider(peak.cpus, counts=requests.cpus), draft.memory_provider(request)]
-    affinity = draft.merge("", providers, {"cpu": peak.cpus, **peak.memory}, NO_LOCALITY)
+    affinity = _merge_pod_hints(draft, requests, devices)
     draft.choose_pod_nodes(affinity)
     for container in draft.aligned_containers:
         draft.affinities[container.name] = affinity
         _allocate_for_container(draft, container, requests, affinity, devices)
+
+
+def _merge_pod_hints(draft: AdmissionDraft, requests: ExclusiveRequests, devices: DeviceHints) -> Hint:
+    """Return the NUMA affinity for the pod's peak request. Raises Refusal."""
+    peak = find_peak(draft.pod, requests.cpus, requests.memory)
+    request = peak.memory if requests.memory else None
+    providers = [devices.pod, draft.cpu_provider(peak.cpus, counts=requests.cpus), draft.memory_provider(request)]
+    return draft.merge("", providers, {"cpu": peak.cpus, **peak.memory}, NO_LOCALITY)
 
 
 def _allocate_for_container(

@@ -138,16 +138,6 @@ def test_topology_policy_decides_whether_pod_may_span_numa_nodes() -> None:
         assert got.startswith(expected), policy
 
 
-def test_init_container_restricts_pod_to_its_numa_node() -> None:
-    """kubernetes#123816: pinfold rejects the pod as the kubelet does."""
-    managers = node(regular(16, numa=2), topology_policy="single-numa-node")
-    pods = [named(name, init(cpu_and_memory("1"), cpu_and_memory("1")), guaranteed("6")) for name in ("one", "two")]
-    grants = admitted(managers, pods[0])
-    assert admit(managers, grants, pods[1]).reason == "TopologyAffinityError"
-    wider = node(regular(16, numa=2), topology_policy="single-numa-node", topology_scope="pod")
-    assert admitted(wider, *pods).cpu.entries["two"]["app"] <= CPUSet.parse("8-15")
-
-
 @pytest.mark.parametrize("scope", ["container", "pod"])
 def test_shared_container_is_admitted_without_free_cpus(scope: str) -> None:
     managers = node(T4, topology_policy="restricted", topology_scope=scope)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from hypothesis import given
@@ -40,6 +41,8 @@ def test_admission_matches_reference_model(
     history: tuple[Managers, list[tuple[str, Any]]], data: st.DataObject
 ) -> None:
     managers, ops = history
+    # The model has the kubelet's order. tests/policy/allocation/test_init_containers.py compares the other order with it.
+    managers = replace(managers, config=replace(managers.config, reorders_init_containers=False))
     model = ReferenceNode(managers)
     grants = fresh(managers)
     running: dict[str, Pod] = {}

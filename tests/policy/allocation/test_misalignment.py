@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from agent.policy.admission.pod import admit
+from agent.policy.admission.referral import with_referral
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
@@ -42,18 +43,14 @@ def test_rejection_explains_single_numa_node_requirement() -> None:
     assert "a single NUMA node; there is no such placement for cpu" in admit_on_fragmented_node("single-numa-node").rule
 
 
-def admit_after_init_container() -> AdmissionResult:
-    """Reproduce kubernetes#123816: an init container ties the pod to a full NUMA node."""
+def test_rejection_of_a_pod_with_an_init_container_names_it_and_recommends_no_scope() -> None:
+    """Scope pod would not help: no NUMA node has room."""
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
-    pods = [named(name, init(ONE, ONE, name="setup"), guaranteed("6")) for name in ("one", "two")]
-    return assert_rejected(admit(managers, admitted(managers, pods[0]), pods[1]))
-
-
-def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
-    hint = admit_after_init_container().hint
-    assert hint.startswith("later containers reuse the CPUs of init container setup, so they must use NUMA node 0")
-    assert "topologyManagerScope: pod" in hint
-    assert "larger than that NUMA node can provide" in hint
+    grants = admitted(managers, named("a", guaranteed("3")), named("b", guaranteed("5")))
+    verdict = assert_rejected(admit(managers, grants, named("p", init(ONE, ONE, name="setup"), guaranteed("7"))))
+    assert verdict.rule.endswith("there is no such placement for cpu beside init container setup on NUMA node 0")
+    assert with_referral(verdict, "p").hint == "run `pinfold explain p` on the node to see what would fit"
+    assert "topologyManagerScope" not in verdict.hint
 
 
 def test_rejection_names_resources_that_cannot_share_a_numa_node() -> None:

@@ -228,7 +228,7 @@ class ResizedCluster:
 def propose(random: Random, pod: StoredPod) -> Sizes:
     """Return a spec with a move between containers, a return to the allocated size, a decrease, or any new size."""
     spec = dict(pod.spec)
-    names = [name for name in spec if name != INIT]
+    names = list(spec)
     containers = [name for name in names if name != POD]
     name, chance = random.choice(names), random.random()
     if chance < 0.2 and len(containers) > 1:

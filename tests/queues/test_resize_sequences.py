@@ -25,11 +25,31 @@ def test_node_never_exceeds_a_bound_and_decreases_are_admitted(seed: int, versio
     counts = run_history(cluster, seed, steps=300)
     assert not cluster.find_exceeded(), counts
     assert not counts["rejected decreases"], counts
-    assert counts["admitted"] > 2 * counts["needless"], counts
+    assert counts["needless"] <= 0.29 * counts["admitted"], counts  # twice the share in the worst of these histories
     assert counts["rejected"], counts  # the history has reached a bound
     for name in cluster.pods:
         cluster.sync(name)
     assert not cluster.accountant.ledger.reservations
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_init_container_is_charged_its_actual_size_until_its_decrease_is_applied(version: str) -> None:
+    """Queue a has a limit of 15, of which the other pods have 6."""
+    cluster = ResizedCluster(version)
+    assert cluster.resize("proxied", init=(2, 8)).allowed
+    cluster.sync("proxied")
+    cluster.actuate("proxied")
+    assert cluster.resize("proxied", init=(2, 2)).allowed
+    cluster.sync("proxied")
+    assert not cluster.resize("single", main=(2, 3)).allowed
+    assert cluster.resize("proxied", init=(2, 8)).reason is ResizeReason.NO_GROWTH
+
+
+def test_infeasible_resize_of_an_init_container_is_not_charged() -> None:
+    cluster = ResizedCluster("1.37")
+    assert cluster.resize("proxied", init=(8, 2)).allowed
+    cluster.sync("proxied", "Infeasible")
+    assert cluster.resize("single", main=(3, 2)).allowed
 
 
 def move_in_a_full_queue(cluster: ResizedCluster, free: int = 0) -> None:

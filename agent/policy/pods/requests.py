@@ -92,12 +92,12 @@ def held_requests(pod: Pod, rule: ResizeRule, *, pod_level: bool = True) -> Mapp
 
 
 def _find_largest_container_total(pod: Pod) -> dict[str, Quantity]:
-    """Return the largest of the containers' desired, allocated and actual totals."""
+    """Return the largest of the containers' desired, allocated and actual totals. The status of an init container counts too."""
     statuses = _container_statuses_by_name(pod, _EFFECTIVE)
     allocated, actual = [], []
     for container in pod.containers:
         status = statuses.get(container.name)
-        if status is None or status.resources is None or container.kind is ContainerKind.INIT:
+        if status is None or status.resources is None:
             allocated.append((container.kind, container.resources.requests))
             actual.append((container.kind, container.resources.requests))
         else:

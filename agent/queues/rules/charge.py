@@ -14,7 +14,7 @@ from math import ceil
 from operator import add, sub
 from typing import NamedTuple
 
-from agent.model.pod import CPU, MEMORY, Pod, ResourceList
+from agent.model.pod import CPU, MEMORY, Pod, ResourceList, maximum
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL, ZERO, ClusterNode, QueueShare, ResourceQuantities
 from agent.model.versions import ResizeRule
@@ -182,7 +182,10 @@ class PodCharges:
 def _compute_allocated_and_requested(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
     """Return a pod's allocated and requested amounts."""
     if is_allocated(pod):
-        requests = held_requests(pod, options.find_resize_rule(pod))
+        requests = held_requests(pod, rule := options.find_resize_rule(pod))
+        if rule is not ResizeRule.LARGEST_TOTAL and pod.status.container_statuses:
+            # Only that rule sees the status of an init container, and the ledger measures growth by it on every node.
+            requests = maximum(requests, held_requests(pod, ResizeRule.LARGEST_TOTAL))
         device_memory = options.device_memory_mib.get(pod.node_name)
         held = QueueAmounts.of(requests, gpu_request(pod, requests).hundredths(device_memory))
         return held, held

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, TypeAlias, TypeVar
 
-from agent.model.pod import Container, ContainerStatus, Pod, PodStatus, ResourceList, ResourceRequirements
+from agent.model.pod import Container, ContainerStatus, Pod, PodStatus, ResourceList, ResourceRequirements, maximum
 from agent.model.queue import (
     POD_GROUP_ANNOTATION,
     QUEUE_LABEL,
@@ -18,7 +18,7 @@ from agent.model.queue import (
     Topology,
 )
 from agent.policy.pods.kai import NON_PREEMPTIBLE_PRIORITY, is_queue_annotation
-from agent.policy.pods.requests import RESIZE_PENDING, container_requests
+from agent.policy.pods.requests import RESIZE_PENDING
 
 SCHEDULER_NAME = "kai-scheduler"
 
@@ -173,9 +173,9 @@ def _without_limits(resources: ResourceRequirements) -> ResourceRequirements:
 
 def _status_matches_spec(status: ContainerStatus, container: Container | None) -> bool:
     """Return whether a container's status matches its spec requests."""
-    return (
-        container is not None and container_requests(container, status, infeasible=True) == container.resources.requests
-    )
+    if container is None or status.resources is None:
+        return False
+    return maximum(status.resources.requests, status.allocated_resources or {}) == container.resources.requests
 
 
 def changed_groups(before: Directory, after: Directory) -> set[GroupKey]:

@@ -1,6 +1,7 @@
 """Compares generated placement decisions of the working tree with those of a commit.
 
-It prints the smallest example of each loss, and a table by measure. The exit status is 1 if trades.py does not list a loss.
+It prints the smallest example of each loss, and a table by measure. The exit status is 1 if a decision is worse,
+or if trades.py does not list a trade or has a lower limit for it.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def main() -> int:
             deciders.append(stack.enter_context(start_decider(tree)))
         report = compare(range(*arguments.seeds), *deciders)
     print(report)
-    return bool(report.unlisted)
+    return report.has_failed
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.node.state.files import FileOps
 from agent.policy.managers import policy_in_force, start
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.devices import misaligned
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
 from agent.replay.node import decode_config
@@ -56,8 +57,11 @@ def start_managers(node):
     return start(decode_machine(machine), decode_config(config))
 
 
-def answer(question) -> str:
-    """Return the next state. The init containers of the pod `starting` have not finished."""
+def answer(question) -> dict:
+    """Return the next state, and the UIDs of the pods that are `misaligned` in it.
+
+    The init containers of the pod `starting` have not finished.
+    """
     managers = start_managers(question["node"])
     amounts = {name: Quantity.of(amount) for name, amount in question["allocatable"].items()}
     capacity = NodeCapacity(amounts, amounts, has_kubelet=question["source"] == "kubelet")
@@ -66,11 +70,12 @@ def answer(question) -> str:
     source, starting = question["source"], question["starting"]
     pods = map(decode_pod, question["pods"])
     wanted = [DesiredPod(pod, source, running="" if pod.uid == starting else "app") for pod in pods]
-    agent.reconcile(Observation(wanted, devices=decode_devices(question["inventory"], question["devices"])))
+    devices = decode_devices(question["inventory"], question["devices"])
+    agent.reconcile(Observation(wanted, devices=devices))
     agent.save_resize_results(Actuation())
     if question["event"] == "repair":
         agent.apply_repair()
-    return encode(agent.state).decode()
+    return {"state": encode(agent.state).decode(), "misaligned": list(misaligned(managers, agent.state, devices))}
 
 
 if __name__ == "__main__":

@@ -34,6 +34,10 @@ CPU_OPTIONS = [*OPTIONS, "full-pcpus-only", "distribute-cpus-across-cores", "ali
 EVENTS = {"arrival": 6, "resize": 5, "departure": 3, "repair": 0.5}
 
 
+def read_state(answer) -> State:
+    return decode(answer["state"].encode())
+
+
 class History(Life):
     def __init__(self, seed) -> None:
         super().__init__(seed)
@@ -116,13 +120,13 @@ class History(Life):
             uids = [uid for uid, pod in self.pods.items() if pod != pods.get(uid)]
             uids += [uid for uid in self.pods if state.grants.cpu.held_by(uid) & self.config.reserved_cpus]
             question = self.ask(event, starting=uids[0] if uids and event == "arrival" else "")
-            self.state = decode(decide(question).encode())
+            self.state = read_state(decide(question))
             if uids:
                 yield question, uids, self.state
             if any(uid not in self.state.pods or self.is_waiting(uid) for uid in uids):  # the change is taken back
                 self.pods, self.state, self.config = pods, state, config
             elif question["starting"] and init_containers(self.pods[uids[0]]):
-                self.state = decode(decide(self.ask("start")).encode())
+                self.state = read_state(decide(self.ask("start")))
 
     def ask(self, event, starting=""):
         if self.managers.config is not self.config:

@@ -9,6 +9,9 @@ from agent.model.state import ResizeState, nodes_of
 from tests.policy.reconcile.lifetime_model import lasting, peak_of
 
 NOT_ADMITTED = "not admitted"
+# These measures of a round trip rank below the others.
+NEW_MARK = "marked after a round trip"
+NEXT_POD = "next pod: "  # a prefix
 
 
 def measure(history, uid, state) -> Counter[str]:

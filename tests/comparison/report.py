@@ -7,14 +7,16 @@ import os
 import subprocess
 import sys
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from math import ceil
 
-from agent.formats.stored.state import decode
 from tests.comparison import decider
-from tests.comparison.histories import History
-from tests.comparison.measures import NOT_ADMITTED, count_by_node, describe, measure
-from tests.comparison.trades import find_reason
+from tests.comparison.histories import History, read_state
+from tests.comparison.measures import NEW_MARK, NEXT_POD, NOT_ADMITTED, count_by_node, describe, measure
+from tests.comparison.round_trips import NEXT, RESIZED, RoundTrip
+from tests.comparison.trades import TRADES, Trade
 
 VERDICTS = ("better", "traded", "equal", "worse")
 
@@ -34,57 +36,109 @@ def start_decider(tree):
         yield decide
 
 
+def list_measures(was, now) -> list[str]:
+    return [NOT_ADMITTED] if was[NOT_ADMITTED] or now[NOT_ADMITTED] else list(now or was)
+
+
 @dataclass
 class Report:
     """A decision is traded if it has a loss, but its most important change is a gain."""
 
+    trades: Sequence[Trade] = tuple(TRADES)
     verdicts: Counter = field(default_factory=Counter)
     by_measure: dict = field(default_factory=lambda: defaultdict(Counter))
     losses: dict = field(default_factory=lambda: defaultdict(list))  # (measure, reason or "") -> examples
+    uses: Counter = field(default_factory=Counter)  # trade -> decisions
 
-    def add(self, history, question, uid, old, new) -> None:
-        was, now = measure(history, uid, old), measure(history, uid, new)
-        names = [NOT_ADMITTED] if was[NOT_ADMITTED] or now[NOT_ADMITTED] else list(now or was)
+    def add(self, was, now, example=((), "")) -> None:
+        """was, now: the measures of one decision. example: its size, and its description."""
+        names = list_measures(was, now)
         changed = [name for name in names if now[name] != was[name]]
-        gains, losses = (
-            [name for name in changed if now[name] < was[name]],
-            [name for name in changed if now[name] > was[name]],
-        )
+        gains = [name for name in changed if now[name] < was[name]]
+        losses = [name for name in changed if now[name] > was[name]]
         verdict = "equal" if not changed else "better" if not losses else "traded" if changed[0] in gains else "worse"
         self.verdicts[verdict] += 1
         for name in names:
             self.by_measure[name]["better" if name in gains else verdict if name in losses else "equal"] += 1
-        if losses:
-            before = decode(question["state"].encode())
-            free = count_by_node(history, before.grants.cpu.default - history.config.reserved_cpus)
-            lines = [f"{history.label}; {question['event']} of {uid}, devices {history.assigned[uid]}, free {free}"]
-            for label, state in (("before", before), ("old", old), ("new", new)):
-                lines.append(f"{label:6} {describe(history, uid, state)}")
-            lines.append(f"gains: {', '.join(gains) or 'none'}")
-            size = len(history.pods[uid].containers), len(history.nodes), len(new.grants.cpu.held_by(uid))
-            for name in losses:
-                self.losses[name, find_reason(name, gains)].append((name != losses[0], size, "\n    ".join(lines)))
+        size, text = example
+        text += f"\n    {verdict}; gains: {', '.join(gains) or 'none'}"
+        excusing = [trade for trade in self.trades if verdict == "traded" and not set(trade.gains).isdisjoint(gains)]
+        used = set()
+        for name in losses:
+            trade = next((trade for trade in excusing if name in trade.losses), None)
+            self.losses[name, trade.reason if trade else ""].append((name != losses[0], size, text))
+            used.add(trade)
+        self.uses.update(used - {None})
 
     @property
     def unlisted(self) -> set[str]:
         return {name for name, reason in self.losses if not reason}
 
+    @property
+    def exceeded(self) -> list[Trade]:
+        """The trades that are made too often. A limit is rounded up to whole decisions."""
+        return [trade for trade, count in self.uses.items() if count > ceil(trade.limit * self.verdicts.total() / 100)]
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self.unlisted or self.exceeded)
+
     def __str__(self) -> str:
         lines = []
         for (name, reason), examples in sorted(self.losses.items(), key=lambda item: not item[0][1]):
             lines += [f"{name}, {len(examples)} times: {reason or 'NOT LISTED'}", f"    {min(examples)[-1]}", ""]
-        lines.append(" " * 32 + "".join(f"{verdict:>8}" for verdict in VERDICTS))
+        for trade, count in self.uses.items():
+            limit = "OVER THE LIMIT OF" if trade in self.exceeded else "the limit is"
+            lines += [
+                f"{100 * count / self.verdicts.total():.2f} % of the decisions, {limit} {trade.limit} %: {trade.reason}",
+                "",
+            ]
+        lines.append(" " * 42 + "".join(f"{verdict:>8}" for verdict in VERDICTS))
         for name, counts in (*self.by_measure.items(), (f"{self.verdicts.total()} decisions", self.verdicts)):
-            lines.append(f"{name:32}" + "".join(f"{counts[verdict]:8}" for verdict in VERDICTS))
+            lines.append(f"{name:42}" + "".join(f"{counts[verdict]:8}" for verdict in VERDICTS))
         return "\n".join(lines)
 
 
-def compare(seeds, decide_old, decide_new=decider.answer) -> Report:
-    report = Report()
+def describe_decision(history, event, uid, before, old, new):
+    """Return the size of an example, and its text."""
+    free = count_by_node(history, before.grants.cpu.default - history.config.reserved_cpus)
+    lines = [f"{history.label}; {event} of {uid}, devices {history.assigned[uid]}, free {free}"]
+    for label, state in (("before", before), ("old", old), ("new", new)):
+        lines.append(f"{label:6} {describe(history, uid, state)}")
+    size = len(history.pods[uid].containers), len(history.nodes), len(new.grants.cpu.held_by(uid))
+    return size, "\n    ".join(lines)
+
+
+def compare_round_trip(report, trip, decide_old, decide_new) -> None:
+    """Compare the pod and its mark after its return, and then the place of the next pod. That is one decision."""
+    history, runs = trip.history, (trip.run(decide_old), trip.run(decide_new))
+    returned = [read_state(answers["round trip"]) for answers in runs]
+    was, now = (measure(history, RESIZED, state) for state in returned)
+    was[NEW_MARK], now[NEW_MARK] = (
+        int(RESIZED in answers["round trip"]["misaligned"] and RESIZED not in answers["start"]["misaligned"])
+        for answers in runs
+    )
+    last = [read_state(answers["next arrival"]) for answers in runs]
+    next_was, next_now = (measure(history, NEXT, state) for state in last)
+    for name in list_measures(next_was, next_now):
+        was[NEXT_POD + name], now[NEXT_POD + name] = next_was[name], next_now[name]
+    size, text = describe_decision(history, "round trip", RESIZED, trip.start, *returned)
+    text += "\n    next pod: " + ", but now ".join(describe(history, NEXT, state) for state in last)
+    report.add(was, now, (size, text))
+
+
+def compare(seeds, decide_old, decide_new=decider.answer, trades=TRADES) -> Report:
+    report = Report(trades)
     for seed in seeds:
         history = History(seed)
+        for name in ("first", "second"):  # most of what a resize leaves behind needs free NUMA nodes
+            compare_round_trip(report, RoundTrip(history, name), decide_old, decide_new)
         for question, uids, new in history.list_questions(decide_new):
-            old = decode(decide_old(question).encode())
+            before, old = read_state(question), read_state(decide_old(question))
             for uid in uids:
-                report.add(history, question, uid, old, new)
+                example = describe_decision(history, question["event"], uid, before, old, new)
+                report.add(measure(history, uid, old), measure(history, uid, new), example)
+            arrived = question["starting"]
+            if arrived in new.pods and len(new.pods) <= 2 and not history.is_waiting(arrived):
+                compare_round_trip(report, RoundTrip(history, arrived), decide_old, decide_new)
     return report

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.comparison.measures import NEW_MARK, NEXT_POD
 from tests.comparison.report import compare, start_decider
 from tests.release.earlier import PREVIOUS, extract_release
 
@@ -13,16 +14,27 @@ pytestmark = pytest.mark.long
 def test_every_loss_against_the_previous_release_is_listed(tmp_path):
     with start_decider(extract_release(PREVIOUS, tmp_path, "agent")) as previous:
         report = compare(range(28), previous)
-    assert not report.unlisted, str(report)
+    assert not report.has_failed, str(report)
     assert report.verdicts.total() > 500
 
 
-def test_the_comparison_finds_what_0_7_0_has_made_worse(tmp_path):
-    (old := tmp_path / "old").mkdir()
-    (new := tmp_path / "new").mkdir()
+@pytest.mark.parametrize(
+    ("old", "new", "seeds", "losses"),
+    [
+        pytest.param("0.6.0", "0.7.0", range(7), {"CPUs beyond the request", "sockets of the pod"}, id="0.7.0"),
+        pytest.param("0.7.0", "0.8.0", [4], {NEW_MARK, "NICs without local CPUs"}, id="0.8.0, away from the NIC"),
+        pytest.param(
+            "0.7.0", "0.8.0", [10], {NEXT_POD + "memory without local CPUs"}, id="0.8.0, a lasting memory group"
+        ),
+    ],
+)
+def test_the_comparison_finds_what_a_release_has_made_worse(tmp_path, old, new, seeds, losses):
+    (tmp_path / old).mkdir()
+    (tmp_path / new).mkdir()
     with (
-        start_decider(extract_release("0.6.0", old, "agent")) as before,
-        start_decider(extract_release("0.7.0", new, "agent")) as after,
+        start_decider(extract_release(old, tmp_path / old, "agent")) as before,
+        start_decider(extract_release(new, tmp_path / new, "agent")) as after,
     ):
-        report = compare(range(7), before, after)
-    assert {"CPUs beyond the request", "sockets of the pod"} <= report.unlisted, str(report)
+        report = compare(seeds, before, after, trades=[])
+    assert losses <= report.unlisted, str(report)
+    assert report.verdicts["worse"]

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-# The gains of which a decision must have one, the measures that it may lose for that, and the reason.
-TRADES: list[tuple[tuple[str, ...], tuple[str, ...], str]] = []
+from typing import NamedTuple
+
+from tests.comparison.measures import NEXT_POD
 
 
-def find_reason(loss, gains) -> str:
-    """Return why a decision's loss is worth its gains; "" if it is not listed."""
-    for needed, losses, reason in TRADES:
-        if loss in losses and not set(needed).isdisjoint(gains):
-            return reason
-    return ""
+class Trade(NamedTuple):
+    """It excuses only decisions with the verdict `traded`."""
+
+    gains: tuple[str, ...]  # a decision must have one of these
+    losses: tuple[str, ...]  # the measures that it may lose for that
+    limit: float  # the most decisions that may make this trade, in percent of all
+    reason: str
+
+
+TRADES = [
+    Trade(
+        (NEXT_POD + "sockets",),
+        (NEXT_POD + "shared cores despite the option",),
+        0.1,
+        "without the memory group, the next pod is on one socket, which has fewer free cores",
+    ),
+]

@@ -116,7 +116,9 @@ class ResizeDraft:
         division = self.find_division(container)
         others = CPUSet()
         if container and self.managers.effective_scope is TopologyScope.POD:
-            others = union(without_keys(self.cpus, [container, *list_init_containers(self.pod)]).values())
+            # The pod shared pool does not count, because it follows the exclusive containers.
+            staying = without_keys(self.asked.cpus, [container, *list_init_containers(self.pod)])
+            others = union(self.cpus.get(name, CPUSet()) for name in staying)
         pod_nodes = numa_nodes_of(manager.topology, others) or 0
         division = replace(division, anchors=replace(division.anchors, pod=pod_nodes, kept=initial & held or held))
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import chain
 
 from agent.model.cpuset import NodeMask, bits, node_mask
-from agent.model.state import Blocks, NUMANodeState
+from agent.model.state import Blocks, NUMANodeState, nodes_of
 from agent.policy.memorymanager.placement import best_memory_hint, has_free
-from agent.policy.memorymanager.static import MachineState, Request, place
+from agent.policy.memorymanager.static import MachineState, Request, place, release
 from agent.policy.refusal import MemoryAllocationError
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ProviderHints, ResourceHints
 from agent.policy.topologymanager.providers import breaks_groups, memory_family
@@ -48,6 +49,31 @@ def replace_blocks(
         raise MemoryAllocationError("[memorymanager] failed to find the extended preferred hint")
     # every hint has enough memory and is compatible with the existing NUMA node groups
     return place(machine, request, extended.affinity or 0, {})
+
+
+def narrow_blocks(
+    machine: MachineState, entries: Mapping[str, Blocks], homes: Mapping[str, NodeMask]
+) -> tuple[dict[str, Blocks], MachineState]:
+    """Move a pod's blocks to fewer NUMA nodes, and return the blocks and the machine state afterwards.
+
+    A NUMA node serves only one group of nodes, so the blocks of a group move together, or stay.
+
+    entries, homes: the blocks by container, and the NUMA nodes that each container needs.
+    """
+    result = dict(entries)
+    for group in dict.fromkeys(map(nodes_of, entries.values())):
+        members = {name: blocks for name, blocks in entries.items() if nodes_of(blocks) == group}
+        if any(homes[name] == group for name in members):
+            continue
+        after = release(machine, tuple(chain(*members.values())))
+        for name in members:
+            request = bytes_of(entries, name)
+            if not _can_allocate_on_nodes(after, request, homes[name]):
+                break
+            members[name], after = place(after, request, homes[name], {})
+        else:
+            result, machine = result | members, after
+    return result, machine
 
 
 def _can_allocate_on_nodes(machine: MachineState, request: Request, nodes: NodeMask) -> bool:

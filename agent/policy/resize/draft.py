@@ -240,6 +240,12 @@ class ResizeDraft:
         result, self.machine = replace_blocks(without, wanted, nodes_of(blocks), nodes_of(first), affinity)
         return result
 
+    def find_memory_home(self, initial: Blocks, held: Blocks, cpus: CPUSet) -> NodeMask:
+        """Return the NUMA nodes to which memory can return after a decrease. It never leaves the nodes of its CPUs."""
+        first, current = nodes_of(initial) & node_mask(self.machine), nodes_of(held)
+        cpu_nodes = numa_nodes_of(self.managers.machine.topology, cpus) or 0
+        return first if first and not first & ~current and not cpu_nodes & current & ~first else current
+
     def merged(
         self, cpus: ProviderHints, memory: ProviderHints, devices_of: str | None = None, planned: NodeMask = 0
     ) -> Hint:

@@ -29,7 +29,7 @@ from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.grants import fresh, release_surplus_cpus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
-from agent.policy.memorymanager.growth import bytes_of, limit_request
+from agent.policy.memorymanager.growth import bytes_of, limit_request, narrow_blocks
 from agent.policy.memorymanager.placement import has_free
 from agent.policy.node_fit import in_words
 from agent.policy.peak import find_peak, list_init_containers
@@ -355,7 +355,10 @@ def _resize(draft: ResizeDraft, grants: Grants) -> PinnedResize:
         resize_pod_level(draft)
     else:
         release_init_memory(draft)
+        has_decrease = any(_is_decreased(draft, container) for container in _app_and_sidecar_containers(draft.pod))
         _resize_containers(draft)
+        if has_decrease and not draft.is_partial:  # an increase that still waits can need the group
+            _return_memory(draft)
         resize_init_containers(draft, lambda container: _init_container_numa_affinity(draft, container))
     after = _commit_resize(grants, draft)
     if _may_release_init_cpus(draft, grants.cpu):
@@ -437,6 +440,23 @@ def _is_memory_decreased(draft: ResizeDraft, container: Container) -> bool:
     return any(size > wanted.get(kind, 0) for kind, size in bytes_of(draft.memory, container.name).items())
 
 
+def _is_decreased(draft: ResizeDraft, container: Container) -> bool:
+    """A container that has left its exclusive CPUs for the shared pool also counts."""
+    had = draft.cpus.get(container.name) or draft.initial.cpus.get(container.name, CPUSet())
+    return _desired_cpu_count(draft, container) < len(had) or _is_memory_decreased(draft, container)
+
+
+def _return_memory(draft: ResizeDraft) -> None:
+    """Let the memory return to its initial NUMA nodes, if the CPUs no longer need the others."""
+    homes = {
+        name: draft.find_memory_home(draft.initial.memory.get(name, ()), blocks, draft.cpus.get(name, CPUSet()))
+        for name, blocks in draft.memory.items()
+    }
+    memory, machine = narrow_blocks(draft.machine, draft.memory, homes)
+    if has_free(machine, _find_init_remainder(draft), union_of(map(nodes_of, memory.values()))):
+        draft.memory, draft.machine = memory, machine
+
+
 def _scale_down_container(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     if _is_memory_decreased(draft, container):  # first, because the remaining CPUs are those near the remaining memory
@@ -451,12 +471,16 @@ def _scale_down_container(draft: ResizeDraft, container: Container) -> None:
 
 def _may_return_to_initial_nodes(draft: ResizeDraft, name: str) -> bool:
     """Return whether a shrinking container's initial NUMA nodes also hold what the init containers need beyond the others."""
-    lasting = without_keys(draft.asked.memory, list_init_containers(draft.pod))
-    remainder = Counter(draft.peak.memory) - Counter(find_peak(draft.pod, {}, lasting).memory)
-    if not remainder:
+    if not (remainder := _find_init_remainder(draft)):
         return True
     machine = memory_static.release(draft.machine, draft.memory[name])
-    return has_free(machine, remainder + Counter(lasting[name]), nodes_of(draft.floor.memory.get(name, ())))
+    return has_free(machine, remainder + Counter(draft.asked.memory[name]), nodes_of(draft.floor.memory.get(name, ())))
+
+
+def _find_init_remainder(draft: ResizeDraft) -> Counter[str]:
+    """Return the bytes that the init containers need beyond the other containers."""
+    lasting = without_keys(draft.asked.memory, list_init_containers(draft.pod))
+    return Counter(draft.peak.memory) - Counter(find_peak(draft.pod, {}, lasting).memory)
 
 
 def _scale_up_container(draft: ResizeDraft, container: Container, affinity: Hint) -> None:

@@ -26,7 +26,7 @@ from agent.policy.cpumanager.division import grow_like
 from agent.policy.cpumanager.growth import grow, with_held_siblings
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import shares_cpus
-from agent.policy.memorymanager.growth import bytes_of
+from agent.policy.memorymanager.growth import bytes_of, narrow_blocks
 from agent.policy.preferences import without_whole_cores
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.resize.draft import ResizeDraft
@@ -37,6 +37,7 @@ def resize_pod_level(draft: ResizeDraft) -> None:
     """Resize the pod-level allocation, then each container's share of it. Raises Refusal or NotEnoughCPUs."""
     if draft.may_pin and draft.pod_cpus is None and draft.asked.pod_cpus:
         draft.pod_cpus = union(draft.cpus.values())
+    has_fewer_cpus = draft.asked.pod_cpus < len(draft.pod_cpus or draft.initial.pod_cpus or CPUSet())
     draft.pod_nodes = draft.plan_nodes(draft.pod_cpus or CPUSet(), draft.asked.pod_cpus)
     affinity = _pod_numa_affinity(draft) if _is_scale_up(draft) else None
     if affinity is not None:
@@ -44,7 +45,7 @@ def resize_pod_level(draft: ResizeDraft) -> None:
     if draft.pod_cpus is not None and not draft.keeps_cpus:
         _resize_cpus(draft, draft.pod_cpus, affinity)
     if draft.pod_memory is not None and draft.asked.pod_memory is not None:
-        _resize_memory(draft, draft.pod_memory, affinity)
+        _resize_memory(draft, draft.pod_memory, affinity, has_fewer_cpus=has_fewer_cpus)
 
 
 def _is_scale_up(draft: ResizeDraft) -> bool:
@@ -235,7 +236,7 @@ def _assign_cpus_to_containers(draft: ResizeDraft, exclusive_cpusets: Mapping[st
     return {each.name: exclusive_cpusets.get(each.name, entries.get(each.name, rest)) for each in draft.pod.containers}
 
 
-def _resize_memory(draft: ResizeDraft, current_blocks: Blocks, affinity: Hint | None) -> None:
+def _resize_memory(draft: ResizeDraft, current_blocks: Blocks, affinity: Hint | None, *, has_fewer_cpus: bool) -> None:
     wanted = draft.asked.pod_memory or {}
     parts = {name: dict(request) for name, request in draft.asked.memory.items()}
     for resource in sorted(wanted):
@@ -252,7 +253,18 @@ def _resize_memory(draft: ResizeDraft, current_blocks: Blocks, affinity: Hint | 
     if {block.type: block.size for block in current_blocks} != dict(wanted):
         growth = affinity if _is_memory_increased(draft) else None
         draft.pod_memory = draft.resize_blocks(current_blocks, first, wanted, growth)
+    has_less_memory = any(block.size > wanted.get(block.type, 0) for block in current_blocks)
+    if (has_fewer_cpus or has_less_memory) and not draft.is_partial:  # an increase that still waits can need the group
+        _return_memory(draft)
     nodes: NodeMask = nodes_of(draft.pod_memory or ())
     entries = slice_memory(draft.pod, parts if nodes else {}, wanted, nodes)
     finished = {each.name for each in draft.pod.containers if each.kind is ContainerKind.INIT} - draft.memory.keys()
     draft.memory = {name: blocks for name, blocks in entries.items() if name not in finished}
+
+
+def _return_memory(draft: ResizeDraft) -> None:
+    """Let the memory return to its initial NUMA nodes, if the CPUs no longer need the others."""
+    blocks = draft.pod_memory or ()
+    home = draft.find_memory_home(draft.initial.pod_memory or (), blocks, draft.pod_cpus or CPUSet())
+    narrowed, draft.machine = narrow_blocks(draft.machine, {"": blocks}, {"": home})
+    draft.pod_memory = narrowed[""]

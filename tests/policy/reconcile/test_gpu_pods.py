@@ -173,7 +173,7 @@ def test_memory_follows_the_cpus_to_a_numa_node_without_gpus(sizes, others):
 
 
 @pytest.mark.parametrize("driver", ["dra.net", "gpu.nvidia.com"])
-@pytest.mark.parametrize("sizes", [[20, 40, 20], [40, 20], [20, 40, "500m"]])
+@pytest.mark.parametrize("sizes", [[40, 20], [40, "500m"]])
 def test_memory_that_stays_on_a_numa_node_after_a_decrease_is_marked(driver, sizes):
     server = Server(EIGHT_NODES, claims=True, memory_policy="Static")
     server.devices.claims["a"] = PodClaims((ClaimedDevice(driver, "0", 3, ("app",)),))
@@ -183,6 +183,49 @@ def test_memory_that_stays_on_a_numa_node_after_a_decrease_is_marked(driver, siz
     server.put("a", sizes[-1])
     assert server.memory_nodes("a") > {3}
     assert "on NUMA node 3, but is allocated memory on NUMA node" in server.mark("a")
+
+
+@pytest.mark.parametrize("last", [8, 20, "500m"])
+@pytest.mark.parametrize("others", [[], [sidecar(SMALL, SMALL)], [init(*2 * ["cpu=2 memory=4Gi"])]])
+def test_memory_returns_to_its_first_numa_node_with_the_cpus(others, last):
+    server = Server(EIGHT_NODES, memory_policy="Static")
+    for cpus, width in ((8, 1), (40, 2), (36, 2), (last, 1)):
+        server.put("a", cpus, nics=[0], others=others)
+        assert server.memory_nodes("a") == set(range(width))
+    assert server.state.grants.memory.machine[1].assignments == 0
+    assert server.mark("a") == ""
+
+
+def test_memory_stays_in_a_group_that_another_pod_has_joined():
+    server = Server(memory_policy="Static")
+    for cpus in (8, 100):
+        server.put("a", cpus, nics=[0])
+    server.put("web", 2)
+    assert (server.put("a", 8, nics=[0]), server.memory_nodes("a")) == ({0: 8}, {0, 1})
+
+
+@pytest.mark.parametrize("memory", ["None", "Static"])
+@pytest.mark.parametrize("sizes", [[8, 104, 8], [104, 8]])
+def test_a_pod_level_allocation_shrinks_to_the_socket_of_its_nic(sizes, memory):
+    server = Server(topology_scope="pod", memory_policy=memory)
+    for cpus in sizes:
+        total = f"cpu={cpus} memory=4Gi"
+        server.put("a", cpus - 2, nics=[1], others=[app(name="log")], resources=sized(total, total))
+    grants = server.state.grants
+    assert grants.cpu.pod_entries["a"] <= CPUSet(TWO_NODES.numa_masks[1])
+    assert server.mark("a") == ""
+    if memory == "Static":
+        assert server.memory_nodes("a") == ({1} if sizes[0] == 8 else {0, 1})
+
+
+@pytest.mark.parametrize("is_pod_level", [False, True])
+@pytest.mark.parametrize(("cpus", "gib", "nodes"), [(16, 40, 0b10), (16, 39, 0b10), (100, 39, 0b11)])
+def test_memory_below_its_first_size_leaves_a_group_unless_the_cpus_still_need_it(cpus, gib, nodes, is_pod_level):
+    server = Server(policy="restricted", topology_scope="pod", memory_policy="Static")
+    for size in ("cpu=16 memory=40Gi", "cpu=120 memory=100Gi", f"cpu={cpus} memory={gib}Gi"):
+        pod = named("a", app(), resources=sized(size, size)) if is_pod_level else named("a", app(size, size))
+        server.node.reconcile(server.devices, pod)
+    assert nodes_of(server.state.grants.memory.entries["a"]["app"]) == nodes
 
 
 def test_resized_pod_stays_marked_if_its_memory_lacks_the_numa_node_of_its_claim():

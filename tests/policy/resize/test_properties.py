@@ -10,13 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import union
+from agent.model.derived import without_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import FirstGrant, Grants
 from agent.policy.admission.pod import admit
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
-from agent.policy.peak import list_init_containers
+from agent.policy.peak import list_init_containers, sum_blocks
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.options import TopologyPolicyName
 from tests.policy.admission.strategies import nodes, own, pods
@@ -163,9 +164,11 @@ def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> 
                 assert back.cpu.entries[uid][name] == one.first.cpus[name]
         if one.first.pod_cpus is not None:
             assert back.cpu.pod_entries[uid] == one.first.pod_cpus
-        for name, blocks in one.first.memory.items():
-            sizes = {block.type: block.size for block in back.memory.entries[uid][name]}
-            assert sizes == {block.type: block.size for block in blocks}
+        memory = back.memory.entries.get(uid, {})
+        for name, blocks in without_keys(one.first.memory, list_init_containers(one.pod)).items():
+            assert sum_blocks(memory[name]) == sum_blocks(blocks)
+        # Any of several init containers can hold what they need beyond the others.
+        assert sum_blocks(*memory.values()) == sum_blocks(*one.first.memory.values())
 
 
 @given_history

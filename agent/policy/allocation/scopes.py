@@ -179,9 +179,9 @@ def _admit_with_whole_cores(
     result, manager = _admit_from_cpu_pools(managers, grants, pod, asked, devices), managers.cpu
     if result.admitted or manager is None or not manager.allocates_uneven_cores:
         return result
-    # With isolated CPUs, `result` has only the reason for the preferred pools.
+    # `result` has only the reason for the preferred pools of isolated CPUs, and for the kubelet's order of init containers.
     is_split = result.reason == SMTAlignmentError.reason
-    if not is_split and not manager.isolated:
+    if not (is_split or manager.isolated or may_gain_from_other_order(managers, pod, devices, result)):
         return result
     searching = replace(managers, cpu=replace(manager, searches_cores=True))
     second = _admit_from_cpu_pools(searching, grants, pod, asked, devices)

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from agent.model.cpuset import CPUSet, node_ids, union
+from agent.model.machine import RawCPU, discover
 from agent.model.pod import ContainerKind
 from agent.model.podresources import PodDevices
 from agent.model.state import State, nodes_of
@@ -63,7 +64,7 @@ def find_nodes(managers, grants, uid, container):
 
 
 def place(managers, *containers, neighbor="10", devices=None):
-    """Return the NUMA nodes of each container, beside a pod that leaves 4 CPUs on node 0."""
+    """Return the NUMA nodes of each container, beside a pod that leaves few CPUs on node 0."""
     grants = admitted(managers, named("first", guaranteed(neighbor)))
     result = admit(managers, grants, named("p", *containers), device_hints(managers.machine.numa_mask, devices))
     assert result.admitted, result.message
@@ -103,6 +104,17 @@ def test_no_init_container_gets_half_a_core(sizes):
     grants = admitted(managers, named("first", guaranteed("10")))
     assert admit(managers, grants, pod) == admit(in_kubelet_order(managers), grants, pod)
     assert not admit(managers, grants, pod).admitted
+
+
+@pytest.mark.parametrize("init_cpus", [1, 2])
+def test_pod_on_cores_of_different_sizes_is_admitted_if_one_numa_node_has_whole_cores_for_it(init_cpus):
+    """Each NUMA node has five cores with two threads, and three with one."""
+    cores = [(numa, threads) for numa in (0, 1) for threads in (2, 2, 2, 2, 2, 1, 1, 1)]
+    threads = [(core, numa) for core, (numa, count) in enumerate(cores) for _ in range(count)]
+    topology = discover(RawCPU(cpu, core, numa, numa) for cpu, (core, numa) in enumerate(threads))
+    managers = node(topology, "0-1", topology_policy="single-numa-node", cpu_options={"full-pcpus-only": "true"})
+    for cpus in range(6, 14):
+        assert place(managers, init(*size(init_cpus)), guaranteed(str(cpus)), neighbor="8") == [(1,), (1,)]
 
 
 def draw_pod(random, name, step):

@@ -15,6 +15,7 @@ import click
 
 from agent.commands.output import print_document, print_line
 from agent.errors import BadInputError
+from agent.model.plurals import format_count
 from agent.node.state.support_archive import is_support_archive, open_decision_log
 from agent.replay.check import Tally, check
 from agent.replay.runner import MAX_LINE_BYTES, Context, answers
@@ -82,5 +83,7 @@ def command(files: tuple[str, ...], compare: bool, profile: str) -> int:
                 print_line(f"{line['kind']} {line['id']}: {difference}")
     if not compare:
         return 0
+    for name, count in sorted(tally.known_by_name.items()):
+        print_line(f"known difference {name}: {format_count(count, 'record')}; see `pinfold docs differences`")
     print_line(f"replay: {tally.ok} ok, {tally.differ} differ, {tally.known} known")
     return 1 if tally.differ else 0

@@ -237,7 +237,7 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
         outcome = replicas.verdict
     manifest = None if template is None else template.manifest
     encoded: dict[str, Any] = {
-        **encode_explanation(derivation, grants, managers.gates, manifest, machine=managers.machine),
+        **encode_explanation(derivation, grants, managers, manifest),
         "kind": kind,
         "path": "" if template is None else template.path,
         "replicas": 1 if template is None else template.replicas,
@@ -257,7 +257,7 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
         heading, *details = render_explanation(
             derivation,
             grants,
-            managers.gates,
+            managers,
             kind,
             outcome,
             core_types,

@@ -198,7 +198,7 @@ class ContainerEntry(CoreTypesField, IdleCPUsField):
 
     name: Annotated[str, "The container's name."]
     isolation: Annotated[str, "`container` for exclusive CPUs, `pod` for the pod shared pool, or `host`."]
-    cpus: Annotated[str, "The CPUs that it runs on."]
+    cpus: Annotated[str, "Its allocated CPUs, or the CPUs that it shares if it has none."]
     memory: Annotated[list[BlockEntry], "Its pinned memory."]
     whyShared: Annotated[str, "Why it has no exclusive CPUs."]
     enforcement: Annotated[str | None, "`applied`, `not applied` or `unknown`; `null` if it is not running."]

@@ -18,6 +18,7 @@ from agent.model.plurals import format_count, format_cpus, format_numa_nodes
 from agent.model.pod import CPU, Container, ContainerKind, Pod
 from agent.model.quantity import ZERO
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
+from agent.policy.allocation.shared_cpus import SpecialCPUs, find_pool_with_init_cpus
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.memorymanager.static import MachineState, charge, fresh_machine_state
 from agent.policy.memorymanager.tables import count, find_memory_groups
@@ -166,12 +167,23 @@ def describe_changes(kubelet: StartingKubelet, grants: Grants) -> Iterator[str]:
             facts = " and ".join(_describe_container(kubelet, grants, pod, container))
             if facts and container.kind is not ContainerKind.INIT:
                 changes.append(f"container {container.name} {facts} until the pod is recreated")
+            if lost := _find_lost_init_cpus(kubelet, grants, pod, container.name):
+                changes.append(f"container {container.name} loses {format_cpus(lost)} of the finished init containers")
         if changes:
             yield f"pod {name_pod(pod)}: {'; '.join(changes)}"
     running = {record.pod.uid for record in kubelet.node.pods}
     for uid, record in kubelet.node.state.pods.items():
         if uid not in running and uid in before.holders and not admitted_by_kubelet(record.source):
             yield f"pod {record.pod.namespaced_name}: loses its allocation, because the kubelet does not run it"
+
+
+def _find_lost_init_cpus(kubelet: StartingKubelet, grants: Grants, pod: Pod, name: str) -> CPUSet:
+    """Return the CPUs of its pod's init containers that a shared container uses now, and that the kubelet leaves idle."""
+    if name in grants.cpu.entries.get(pod.uid, {}):
+        return CPUSet()
+    before = kubelet.node.state.grants.cpu
+    usable = find_pool_with_init_cpus(before, pod, name, SpecialCPUs.of(kubelet.managers))
+    return (usable - before.default) & grants.cpu.held_by(pod.uid)
 
 
 def _describe_container(kubelet: StartingKubelet, grants: Grants, pod: Pod, container: Container) -> Iterator[str]:

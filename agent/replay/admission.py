@@ -20,6 +20,7 @@ from agent.model.state import EMPTY_STATE, Grants, PodRecord
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit, admit_pod
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.shared_cpus import SpecialCPUs
 from agent.policy.grants import ResizeReservation, container_started, fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
@@ -206,7 +207,7 @@ def _encode_pod_outcome(node: _SimulatedNode, pod: Pod) -> dict[str, Any]:
             "memory": block_objects(placed.memory) or None,
             "run_mems": None if placed.mems is None else list(node_ids(placed.mems)),
         }
-        for placed in placements(grants, pod, gates)
+        for placed in placements(grants, pod, gates, SpecialCPUs.of(node.managers))
     ]
     pod_cpus = grants.cpu.pod_entries.get(pod.uid)
     return {

@@ -12,8 +12,11 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 from agent.errors import AgentError
@@ -150,7 +153,10 @@ class KnownDifference:
     name: str  # as in docs/reference/differences.md
     reason: str
     kinds: frozenset[str]  # the record kinds that it applies to
-    applies: Callable[[JSONObject, JSONObject], bool]  # (record, output) -> whether it explains the mismatch
+    # (record, output) -> whether it explains the whole mismatch
+    applies: Callable[[JSONObject, JSONObject], bool] = lambda record, output: False
+    # for a difference in a part of the output: returns the output without it. The rest must still match.
+    undo: Callable[[JSONObject], JSONObject] = lambda output: output
 
 
 def _exceeds_upstream_numa_limit(record: JSONObject, output: JSONObject) -> bool:
@@ -197,6 +203,21 @@ def _is_better_aligned(have: JSONObject, want: JSONObject, numa_cpus: Mapping[st
     return count_numa_nodes(have) < count_numa_nodes(want)
 
 
+def _without_init_cpus(output: JSONObject) -> JSONObject:
+    """Return a replayed admission in which no shared container has the CPUs of its pod's finished init containers."""
+    output = deepcopy(output)
+    for op in output.get("ops") or ():
+        for outcome in (op, *op.get("readmitted", ())):
+            containers = outcome.get("pod", {}).get("containers", ())
+            held = [(each["kind"], CPUSet.parse(each["assigned_cpus"] or "")) for each in containers]
+            idle = union(cpus for kind, cpus in held if kind == "init")
+            idle -= union(cpus for kind, cpus in held if kind != "init")
+            for container in takewhile(lambda each: each["kind"] != "init", reversed(containers)):
+                if idle and container["assigned_cpus"] is None:
+                    container["run_cpus"] = str(CPUSet.parse(container["run_cpus"]) - idle)
+    return output
+
+
 KNOWN: tuple[KnownDifference, ...] = (
     KnownDifference(
         "more-numa-nodes",
@@ -210,12 +231,29 @@ KNOWN: tuple[KnownDifference, ...] = (
         frozenset({"admission"}),
         _serves_init_containers_last,
     ),
+    KnownDifference(
+        "finished-init-cpus",
+        "a pod's shared containers also run on the CPUs that only its finished init containers hold",
+        frozenset({"admission"}),
+        undo=_without_init_cpus,
+    ),
 )
 
 
-def _find_known_difference(record: JSONObject, output: JSONObject) -> KnownDifference | None:
-    """Return the known difference that explains why the replayed result differs from the recorded one, or None."""
-    return next((d for d in KNOWN if record.get("kind") in d.kinds and d.applies(record, output)), None)
+def _name_known_differences(record: object, result: JSONObject, profile: str) -> list[str]:
+    """Return the known differences that together explain a mismatch; none if a part of it remains."""
+    output = result.get("output")
+    if not isinstance(record, Mapping) or not isinstance(output, Mapping):
+        return []
+    possible = [each for each in KNOWN if record.get("kind") in each.kinds]
+    names = []
+    for known in possible:
+        if (undone := known.undo(output)) != output:
+            names.append(known.name)
+            output = undone
+    if names and _find_difference(record, {**result, "output": output}, profile) is None:
+        return names
+    return next(([*names, known.name] for known in possible if known.applies(record, output)), [])
 
 
 @dataclass(slots=True)
@@ -225,6 +263,7 @@ class Tally:
     ok: int = 0
     differ: int = 0
     known: int = 0
+    known_by_name: Counter[str] = field(default_factory=Counter, compare=False)  # a record can have several
 
 
 def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18") -> str | None:
@@ -234,26 +273,18 @@ def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18")
     """
     try:
         difference = _find_difference(record, line, profile)
-        known = difference is not None and _is_known_difference(record, line)
+        known = [] if difference is None else _name_known_differences(record, line, profile)
     except (AgentError, *BAD_RECORD) as error:  # a malformed `want`
-        difference, known = f"the record's `want` field is invalid: {type(error).__name__}: {error}", False
+        difference, known = f"the record's `want` field is invalid: {type(error).__name__}: {error}", []
     if difference is None:
         tally.ok += 1
     elif known:
         tally.known += 1
+        tally.known_by_name.update(known)
     else:
         tally.differ += 1
         return difference
     return None
-
-
-def _is_known_difference(record: object, result: JSONObject) -> bool:
-    output = result.get("output")
-    return (
-        isinstance(record, Mapping)
-        and isinstance(output, Mapping)
-        and _find_known_difference(record, output) is not None
-    )
 
 
 def _find_difference(record: object, result: JSONObject, profile: str) -> str | None:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.shared import SELECTED
+
 MACHINE = {"kind": "topology", "id": "one", "input": {"cpus": [{"id": 0, "core": 0, "socket": 0, "numa": 0}]}}
 PICK = {
     "kind": "take_cpus",
@@ -83,3 +85,10 @@ def test_damaged_archive_is_reported_as_an_error(tmp_path: Path) -> None:
         assert status == 2
         assert "pinfold: error:" in err
         assert "Traceback" not in err
+
+
+@pytest.mark.long
+def test_check_names_the_known_differences() -> None:
+    status, out, _ = replay("--check", str(SELECTED / "kubelet/admission.jsonl.gz"))
+    assert status == 0
+    assert "known difference finished-init-cpus: 12 records; see `pinfold docs differences`" in out.splitlines()

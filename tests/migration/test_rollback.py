@@ -314,6 +314,14 @@ def test_finished_init_container_without_an_allocation_reuses_that_of_its_pod():
     assert read_files(node.safe()[1]).grants.cpu.default == node.state.grants.cpu.default
 
 
+def test_container_that_loses_the_cpus_of_its_init_container_is_named():
+    def list_warnings(cpus):
+        return run(SINGLE, named("a", init(*size(4)), app(*size(cpus)))).plan().settings.warnings
+
+    assert "pod default/a: container app loses CPUs 1-2,17-18 of the finished init containers" in list_warnings("4500m")
+    assert "default/a" not in str(list_warnings(2))
+
+
 def test_memory_block_within_a_group_gets_the_whole_group():
     node = run(BEST_EFFORT | MEMORY, pinned("a", 2, "70Gi"), pinned("b", 2, "1Gi"))
     grants = node.state.grants

@@ -111,5 +111,5 @@ def test_unknown_operation_returns_error() -> None:
 def test_recorded_admission_scenarios_match(name: str) -> None:
     tally, found = differences(KUBELET / f"{name}.jsonl.gz")
     assert found == []
-    assert tally.known < tally.ok / 20
+    assert tally.known_by_name["init-containers-last"] < tally.ok / 20
     assert tally.ok > 30

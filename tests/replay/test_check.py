@@ -353,3 +353,25 @@ def test_known_differences_are_counted_separately_from_other_mismatches(
     record = {"kind": kind, "id": "x", "input": {}, "want": want}
     difference = check(record, {"kind": kind, "id": "x", "output": output}, tally)
     assert (difference is None, tally.known, tally.differ) == (known, int(known), int(not known))
+
+
+@pytest.mark.parametrize(
+    ("kinds", "run_cpus", "is_known"),
+    [
+        pytest.param(("init", "app"), "0-3", True, id="the CPUs of the init container"),
+        pytest.param(("init", "app"), "0-4", False, id="another CPU too"),
+        pytest.param(("init", "app"), "1-3", False, id="without a shared CPU"),
+        pytest.param(("sidecar", "app"), "0-3", False, id="the CPUs of a sidecar"),
+        pytest.param(("init", "init"), "0-3", False, id="another init container"),
+    ],
+)
+def test_only_the_cpus_of_finished_init_containers_are_a_known_addition(kinds, run_cpus, is_known) -> None:
+    def encode_result(cpus):
+        first = {"kind": kinds[0], "assigned_cpus": "2-3", "run_cpus": "2-3"}
+        second = {"kind": kinds[1], "assigned_cpus": None, "run_cpus": cpus}
+        return {"init": {}, "ops": [{"pod": {"containers": [first, second]}}]}
+
+    tally = Tally()
+    record = {"kind": "admission", "input": {"ops": [{}], "before": {}}, "want": encode_result("0-1")}
+    assert (check(record, {"output": encode_result(run_cpus)}, tally) is None) is is_known
+    assert list(tally.known_by_name) == ["finished-init-cpus"] * is_known

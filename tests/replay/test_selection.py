@@ -13,9 +13,9 @@ from tests.support.shared import CONFORMANCE, SELECTED, records
 
 # `known` counts the deliberate differences of docs/reference/differences.md.
 KUBELET = {
-    "admission": Tally(ok=105, known=1),
+    "admission": Tally(ok=94, known=12),
     "admission_irregular": Tally(ok=26),
-    "admission_podlevel": Tally(ok=54),
+    "admission_podlevel": Tally(ok=53, known=1),
     "admission_podlevel_irregular": Tally(ok=19),
     "checkpoint": Tally(ok=96),
     "effective_requests": Tally(ok=157),

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from tests.twin.allowances import allowed_reductions, in_kernel
 from tests.twin.compare import Allowed, Difference, Snapshot, differences, unexplained
-from tests.twin.shapes import Shape
+from tests.twin.shapes import Shape, is_ordinary_init
 
 CPUS = ("cpuset.cpus", "cpuset.cpus.effective", "cpuset.effective_cpus", "task CPUs")
 NODES = ("cpuset.mems", "cpuset.mems.effective", "cpuset.effective_mems", "task NUMA nodes")
@@ -38,7 +38,16 @@ def compare_allowances(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> li
     The kubelet is older than 1.36, so it pins no pod with pod-level resources.
     """
     allowances = (in_kernel(shape, snapshot, "shape") for snapshot in (kubelet, pinfold))
-    return unexplained(f"the start of {shape}", *allowances, allowed_reductions(shape, "pod-level-by-default"))
+    allowed = allowed_reductions(shape, "pod-level-by-default")
+    if _has_exclusive_init_container(shape):
+        allowed.append(
+            Allowed("finished-init-cpus", "*", "CPU time", lambda each: int(each.pinfold) > int(each.baseline))
+        )
+    return unexplained(f"the start of {shape}", *allowances, allowed)
+
+
+def _has_exclusive_init_container(shape: Shape) -> bool:
+    return any(each["name"] == "main" and is_ordinary_init(shape, each) for each in shape["initContainers"])
 
 
 def _is_lowered_to_one_cpu(difference: Difference) -> bool:
@@ -49,6 +58,8 @@ def _is_lowered_to_one_cpu(difference: Difference) -> bool:
 def compare_shape(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> list[str]:
     """Like `compare_allowances`, but also compare every other setting."""
     allowed = list(ALLOWED)
+    if _has_exclusive_init_container(shape):
+        allowed += [Allowed("finished-init-cpus", "shape/*", setting) for setting in CPUS]
     if "resources" in shape:
         allowed += [Allowed("pod-level-by-default", "shape*", setting) for setting in (*CPUS, *NODES)]
         allowed.append(Allowed("pod-level-quota", "shape*", "cpu.cfs_quota_us", lambda each: each.pinfold == "-1"))

@@ -118,6 +118,7 @@ class EnforcementTarget:
             lift_quotas=self.lift_quotas,
             topology=self.machine.topology,
             overflows=self.overflows,
+            isolated=self.machine.isolated,
         )
 
 

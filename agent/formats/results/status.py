@@ -34,6 +34,7 @@ from agent.policy.admission.sharing import (
     find_sharing_reasons,
     main_sharing_reason,
 )
+from agent.policy.allocation.shared_cpus import SpecialCPUs
 from agent.policy.cgroups.intents import LoweredLimits
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.verification import (
@@ -227,7 +228,9 @@ def _encode_pod(
                 "enforcement": str(verdicts[placed.container].outcome) if placed.container in verdicts else None,
                 "enforcementReason": verdicts[placed.container].reason if placed.container in verdicts else "",
             }
-            for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
+            for placed in placements(
+                with_shared_pool(managers, state.grants), pod, managers.gates, SpecialCPUs.of(managers)
+            )
         ],
         # Ephemeral containers have no entries of their own, so their results appear only here.
         "notApplied": format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED),

@@ -8,6 +8,7 @@ from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.isolation import Isolation
 from agent.model.pod import Pod
 from agent.model.state import Blocks, Grants, nodes_of
+from agent.policy.allocation.shared_cpus import SpecialCPUs, find_shared_cpus
 from agent.policy.eligibility import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
@@ -20,21 +21,26 @@ class Placement:
 
     container: str
     assigned: CPUSet | None  # the container's CPU allocation in the state; None if it runs in the node's shared pool
-    cpus: CPUSet  # the CPUs that it runs on
+    cpus: CPUSet  # its allocation, or else the CPUs that it shares
     isolation: Isolation
     quota_disabled: bool  # no CFS quota, because its CPUs are exclusive
     memory: Blocks
     mems: NodeMask | None  # NUMA nodes for cpuset.mems; None: not set
 
 
-def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement, ...]:
+def placements(
+    grants: Grants, pod: Pod, gates: FeatureGates, special: SpecialCPUs | None = None
+) -> tuple[Placement, ...]:
     """Return the CPUs, memory and isolation level of each container, in spec order with init containers first.
 
     In a pod-level allocation, only containers with exclusive CPUs are isolated from the others. Containers in the pod
     shared pool keep their CFS quota, as KEP-5526 specifies.
+
+    special: needed only for the `cpus` of containers without an allocation.
     """
     entries = grants.cpu.entries.get(pod.uid, {})
     memory = grants.memory.entries.get(pod.uid, {})
+    special = special or SpecialCPUs()
     result = []
     for container in pod.containers:
         assigned = entries.get(container.name)
@@ -46,7 +52,7 @@ def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement
             Placement(
                 container.name,
                 assigned,
-                grants.cpu.default if assigned is None else assigned,
+                assigned or find_shared_cpus(grants.cpu, pod.uid, container.name, pod, special),
                 isolation,
                 isolation is Isolation.CONTAINER and gates.disable_cpu_quota_with_exclusive_cpus,
                 blocks,

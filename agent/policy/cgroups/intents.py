@@ -1,10 +1,9 @@
 """Computes the desired settings (the intent) of each cgroup from the allocations and the pods.
 
-CPUs: a container runs on its allocated CPUs, or in the shared pool if it has none. OpenShift platform containers run
-on the reserved CPUs. A pod's cpuset includes the CPUs of all its containers. The cpuset of the QoS cgroups is the
-shared pool, so that a new container does not start on exclusive CPUs. A container to which the kubelet has granted more
-CPUs than it is allocated runs on its own CPUs and the shared pool, limited by its CFS quota, unless its pod has CPU
-preferences.
+CPUs: a container runs on its allocated CPUs, or on those of `agent.policy.allocation.shared_cpus` if it has none. A pod's
+cpuset includes the CPUs of all its containers. The cpuset of the QoS cgroups is the shared pool, so that a new container does
+not start on exclusive CPUs. A container to which the kubelet has granted more CPUs than it is allocated runs on its own CPUs
+and the shared pool, limited by its CFS quota, unless its pod has CPU preferences.
 
 A container with exclusive CPUs also keeps the shared CPUs that CRI-O has added, unless they are allocated.
 
@@ -29,11 +28,11 @@ from agent.model.cpuset import CPUSet, NodeMask, node_mask, union
 from agent.model.machine import CPUTopology
 from agent.model.pod import (
     Container,
-    ContainerKind,
     Pod,
 )
 from agent.model.quantity import ZERO
 from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState, nodes_of
+from agent.policy.allocation.shared_cpus import SpecialCPUs, find_pool_with_init_cpus, find_shared_cpus
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
 from agent.policy.eligibility import has_slice as has_slice
@@ -75,6 +74,7 @@ class CgroupOptions:
     overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
     lowered_limits: LoweredLimits = field(default_factory=dict)
     added_cpus: AddedCPUs = field(default_factory=dict)
+    isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,23 +270,21 @@ def _pod_cfs_quota(pod_totals: _PodRequestAndLimits, *, quota_disabled: bool) ->
 
 def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, options: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
-    shared = options.reserved if pod is not None and is_partitioned(pod) else CPUSet()
-    pool = own or _pod_shared_pool(grants.cpu, uid, pod)
-    if pool and pod is not None and options.topology is not None:
-        pool = usable_threads(options.topology, pod, name, pool)
-    own &= pool
+    special = SpecialCPUs(options.reserved, options.isolated)
+    cpus = own or find_shared_cpus(grants.cpu, uid, name, pod, special)
+    if (own or uid in grants.cpu.pod_entries) and pod is not None and options.topology is not None:
+        cpus = usable_threads(options.topology, pod, name, cpus)
+    own &= cpus
     if own and (added := options.added_cpus.get(uid, {}).get(name)):
-        pool |= added - grants.cpu.held
-    cpus = pool or shared or grants.cpu.default or None
+        cpus |= added - grants.cpu.held
     mems = _desired_memory_nodes(uid, name, grants.memory, pod, options)
-    base = Settings(cpus=cpus, mems=mems or None)
+    base = Settings(cpus=cpus or None, mems=mems or None)
     container = next((one for one in pod.containers if one.name == name), None) if pod else None
     if pod is None or container is None:
         return Intent(base, own)
     if _lacks_cpus(grants.cpu, pod, container, options):
-        return Intent(
-            Settings(own | grants.cpu.default, base.mems, quota_us=_quota_set_by_kubelet(pod, container)), own
-        )
+        cpus = own | find_pool_with_init_cpus(grants.cpu, pod, name, special)
+        return Intent(Settings(cpus, base.mems, quota_us=_quota_set_by_kubelet(pod, container)), own)
     quota = _adjusted_container_quota(grants.cpu, pod, container, options)
     if uid not in options.owned:
         return Intent(Settings(base.cpus, base.mems, quota_us=quota), own)
@@ -314,19 +312,6 @@ def _desired_memory_nodes(
     if is_short or owner in options.overflows:
         return nodes | (options.nodes or node_mask(memory.machine))
     return nodes
-
-
-def _pod_shared_pool(cpu_state: CPUState, uid: str, pod: Pod | None) -> CPUSet:
-    """Return the CPUs of the pod shared pool, on which containers without an allocation (such as debug containers) run.
-
-    If all of the pod's CPUs are exclusive to other containers, fall back to the whole pod-level allocation.
-    """
-    pod_cpus, entries = cpu_state.pod_entries.get(uid, CPUSet()), cpu_state.entries.get(uid, {})
-    if pod is None or not pod_cpus:
-        return (pod_cpus - union(entries.values())) or pod_cpus
-    slices = [each for each in pod.containers if has_slice(cpu_state, pod, each)]
-    lasting = pod_cpus - union(entries[each.name] for each in slices if each.kind is not ContainerKind.INIT)
-    return (lasting - union(entries[each.name] for each in slices)) or lasting or pod_cpus
 
 
 def _adjusted_container_quota(

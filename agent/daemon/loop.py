@@ -324,6 +324,9 @@ class Daemon:
             with self._problems.catching_errors("decision"):
                 decisions = self._observe_and_decide(listing, may_decide=may_decide)
         has_decided = decisions is not None
+        if not has_decided:
+            with self._problems.catching_errors("decision"):
+                self._state_manager.follow_unsaved_resizes(self._status.seen)
         self._status.follows_pods = has_decided and not self._observer.unreachable
         self._maintain_files(resync=resync, has_decided=has_decided)
         if has_decided or self._has_adopted:  # otherwise, containers that are not adopted yet would lose their CPUs

@@ -16,7 +16,7 @@ from agent.log import log_event
 from agent.model.occupancy import BoundPod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.queue import QUEUE_LABEL
-from agent.model.state import PodProblem, PolicyInForce, State
+from agent.model.state import PodProblem, PodRecord, PolicyInForce, State
 from agent.node.state import file_names
 from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
@@ -29,6 +29,7 @@ from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRul
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.occupancy import bound_pods
 from agent.policy.reconcile.adoption import Running, recover
+from agent.policy.reconcile.beside_kubelet import find_unsaved_resizes
 from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.decide import decide, settle, start_container
 from agent.policy.reconcile.devices import AlignmentCache, are_devices_known, find_unpinned_cpus
@@ -109,6 +110,7 @@ class Snapshot:
     rules: NodeRules
     mode: Mode
     stopped: frozenset[str] = frozenset()  # see `EnforcementTarget`; it is observed, and not saved
+    unsaved: Mapping[str, PodRecord] = field(default_factory=dict)  # likewise
 
     @cached_property
     def enforcement_target(self) -> EnforcementTarget:
@@ -123,6 +125,7 @@ class Snapshot:
             allocatable_cpu_millis=self.rules.node.allocatable["cpu"].milli_value(),
             tolerance_bytes=self.rules.tolerance_bytes,
             stopped=self.stopped,
+            unsaved=self.unsaved,
         )
 
 
@@ -325,6 +328,12 @@ class StateManager:
         )
         return replace(plan, decisions=(*adopted, *plan.decisions))
 
+    def follow_unsaved_resizes(self, observation: Observation) -> None:
+        """Note the sizes that no decision has saved, so that the kubelet's quotas stay. The next decision replaces them."""
+        unsaved = find_unsaved_resizes(self.state, observation.wanted)
+        if unsaved != self.snapshot.unsaved:
+            self.snapshot = replace(self.snapshot, unsaved=unsaved)
+
     def save_resize_results(self, results: Actuation) -> tuple[Decision, ...]:
         """Save the outcome of completed and failed resizes in the state."""
         if self.frozen is not None:
@@ -463,7 +472,9 @@ class StateManager:
         self, state: State, rules: NodeRules, on_commit: _OnCommit, stopped: frozenset[str] | None = None
     ) -> tuple[Decision, ...]:
         self._check_no_pending_write()
-        snapshot = Snapshot(state, rules, self.mode, self.snapshot.stopped if stopped is None else stopped)
+        snapshot = replace(self.snapshot, state=state, rules=rules)
+        if stopped is not None:  # a decision, which has followed all pods
+            snapshot = replace(snapshot, stopped=stopped, unsaved={})
         if state is self.state and not self.needs_save:
             return self._commit(snapshot, self._store.path, None, on_commit)
 

@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from agent.model.machine import Machine
 from agent.model.pod import Pod
-from agent.model.state import PodPhase, State
+from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intent, Intents, LoweredLimits, released
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.cgroups.settings import Settings
@@ -38,6 +38,9 @@ class EnforcementTarget:
     tolerance_bytes: int = 0  # `state.memoryTolerance`
     stopped: frozenset[str] = frozenset()  # the UIDs of the terminating pods that have no running container
     overrides: Mapping[CgroupKey, Settings] = field(default_factory=dict)  # on top of the settings of a released node
+    unsaved: Mapping[str, PodRecord] = field(
+        default_factory=dict
+    )  # the pods whose reported sizes are not saved, by UID
 
     @cached_property
     def pods(self) -> Mapping[str, Pod]:
@@ -50,7 +53,13 @@ class EnforcementTarget:
         records = self.state.pods
         standalone = frozenset(uid for uid, record in records.items() if not admitted_by_kubelet(record.source))
         unpinned = frozenset(uid for uid, record in records.items() if record.may_have_lost_cpus)
-        return replace(self.cgroup_options(standalone), unpinned=unpinned)
+        return replace(self.cgroup_options(standalone), unpinned=unpinned, resizing=self.resizing)
+
+    @cached_property
+    def resizing(self) -> Mapping[str, PodRecord]:
+        """See `CgroupOptions`."""
+        saved = {uid: record for uid, record in self.state.pods.items() if record.resize.state is not ResizeState.NONE}
+        return {**saved, **self.unsaved}
 
     @cached_property
     def overflows(self) -> Mapping[Owner, Overflow]:

@@ -395,7 +395,8 @@ class Enforcement:
 
         scope: the UIDs of the pods that were read; None for all.
         """
-        intents = adjust_settings_for_task_locations(self.get_intents(target), seen.groups, tasks)
+        intents = self.get_intents(target).with_quotas_for(seen.groups)
+        intents = adjust_settings_for_task_locations(intents, seen.groups, tasks)
         if self.inheritance is not None and self.units is not None:  # systemd must load each new cpuset of a slice
             intents = detach_pinned_pods(intents, seen.paths, tasks)
         narrowing = self.narrowing
@@ -482,7 +483,7 @@ class Enforcement:
         key = replace(key, instance=container_id)
         with self.kubelet.restrict_to_pod(key.pod):
             reader = self._build_reader(target)
-            seen = self.enforcer.observe(key.pod, lambda cgroup: reader.intents.of(cgroup).settings)
+            seen = self.enforcer.observe(key.pod, lambda cgroup: reader.intents.of(cgroup).settings_with_quota)
             tasks = reader.locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
             intents, sources, _ = self._adjust_intents(target, seen, tasks, [key.pod], expects_writes=False)

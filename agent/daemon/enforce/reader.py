@@ -61,7 +61,7 @@ class CgroupReader:
 
     def read(self, keys: Collection[CgroupKey]) -> CgroupSnapshot:
         """Read some of the cgroups that the enforcer has just found."""
-        return self.enforcer.read(keys, lambda key: self.intents.of(key).settings)
+        return self.enforcer.read(keys, lambda key: self.intents.of(key).settings_with_quota)
 
     def read_all(self, steady: object = None) -> Located:
         """Read all cgroups.

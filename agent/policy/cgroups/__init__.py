@@ -2,6 +2,7 @@
 
 intents.py computes the desired settings of each cgroup, pins.py orders the writes, and drift.py detects changes by
 other programs. resize_writes.py tells those from the kubelet's resizes.
+kubelet_quotas.py computes the kubelet's own quotas, and says which of them are right during a resize.
 tasks.py adjusts the settings to where a container's tasks are, and verification.py checks the result.
 inheritance.py selects the cgroups that follow their parents instead of being written.
 sandboxes.py computes the spec of a container that has no cgroup on the host.

@@ -12,7 +12,8 @@ Memory nodes: a container is confined to the NUMA nodes of its allocation, unles
 
 Quotas: containers with exclusive CPUs have no CFS quota, because it would throttle them on CPUs that no other
 container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota. The other containers
-of a pod with exclusive CPUs get the limits of `agent.policy.pods.cpu_limits`.
+of a pod with exclusive CPUs get the limits of `agent.policy.pods.cpu_limits`. During a kubelet's resize, a finite quota
+is a range (`agent.policy.cgroups.kubelet_quotas`).
 
 `released` returns the settings of a node without pinning.
 """
@@ -31,23 +32,30 @@ from agent.model.pod import (
     Pod,
 )
 from agent.model.quantity import ZERO
-from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState, nodes_of
+from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodRecord, nodes_of
 from agent.policy.allocation.shared_cpus import SpecialCPUs, find_pool_with_init_cpus, find_shared_cpus
+from agent.policy.cgroups.kubelet_quotas import (
+    QuotaRange,
+    compute_pod_request_and_limits,
+    find_container_quota,
+    find_quota_range,
+    quota_for_limit,
+)
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
-from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
+from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, quota_of, shares_of
 from agent.policy.eligibility import has_slice as has_slice
 from agent.policy.grants import holds
 from agent.policy.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
 from agent.policy.pods.cpu_limits import (
     has_claimed_cpu,
     kubelet_limit_millis,
+    list_limit_sharers,
     needs_no_pod_quota,
     pod_limit_millis,
     shared_limit_millis,
 )
 from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
-from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
 LoweredLimits = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
@@ -75,6 +83,9 @@ class CgroupOptions:
     lowered_limits: LoweredLimits = field(default_factory=dict)
     added_cpus: AddedCPUs = field(default_factory=dict)
     isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`
+    # by UID: the kubelet's pods that are being resized, or whose new size is not saved, as they were last reported
+    resizing: Mapping[str, PodRecord] = field(default_factory=dict)
+    is_released: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +96,14 @@ class Intent:
     own: CPUSet = field(default_factory=CPUSet)  # its exclusive CPUs; empty if it runs in the shared pool
     # for a kubelet-managed pod whose CFS quota is removed: the original quota, or UNKNOWN_QUOTA
     limit_us: int | None = None
+    quota_range: QuotaRange | None = None  # instead of `settings.quota_us`, while several quotas can be the kubelet's
+
+    @property
+    def settings_with_quota(self) -> Settings:
+        """The settings for a cgroup that has no quota yet. They also name all the files that must be read."""
+        if self.quota_range is None:
+            return self.settings
+        return replace(self.settings, quota_us=self.quota_range.wanted_us)
 
 
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
@@ -103,9 +122,38 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     )
     if not rules.cfs_quota and wanted.settings.quota_us is not None:
         return Intent(replace(wanted.settings, quota_us=NO_LIMIT), wanted.own)
-    if not isinstance(key, QOSCgroup) and key.pod in pods and key.pod not in rules.owned:
-        return _keep_claimed_cpu_time(wanted, key, pods[key.pod])
-    return wanted
+    if isinstance(key, QOSCgroup) or key.pod not in pods or key.pod in rules.owned:
+        return wanted
+    wanted = _keep_claimed_cpu_time(wanted, key, pods[key.pod])
+    return _follow_resize(wanted, key, grants.cpu, pods[key.pod], rules) if key.pod in rules.resizing else wanted
+
+
+def _follow_resize(
+    desired: Intent, key: PodCgroup | ContainerCgroup, cpu_state: CPUState, saved: Pod, options: CgroupOptions
+) -> Intent:
+    """Take a finite quota from the pod's reported sizes. The saved allocation still decides which quotas are removed."""
+    reported = options.resizing[key.pod]
+    has_pod_quota = not _is_pod_quota_disabled(cpu_state, saved, options)
+    is_last_write = options.is_released or reported.is_force_deleted
+    quotas = find_quota_range(key, reported, is_last_write=is_last_write, has_pod_quota=has_pod_quota)
+    if quotas is None:
+        return desired
+    is_known = quotas.lowest_us == quotas.highest_us
+    if desired.limit_us not in (None, UNKNOWN_QUOTA):
+        return replace(desired, limit_us=quotas.wanted_us if is_known else UNKNOWN_QUOTA)
+    if desired.settings.quota_us in (None, NO_LIMIT):
+        return desired
+    if not has_pod_quota and isinstance(key, ContainerCgroup) and key.pod not in cpu_state.pod_entries:
+        exclusive = list_exclusive_containers(cpu_state, saved)
+        for sharer in list_limit_sharers(reported.pod, exclusive):
+            if (
+                sharer.name == key.container
+            ):  # its quota is not the kubelet's, and nothing else enforces the pod's limit
+                limit = shared_limit_millis(reported.pod, exclusive, sharer, options.lowered_limits.get(key.pod, {}))
+                return replace(desired, settings=replace(desired.settings, quota_us=quota_for_limit(limit)))
+    if is_known:
+        return replace(desired, settings=replace(desired.settings, quota_us=quotas.wanted_us))
+    return replace(desired, settings=replace(desired.settings, quota_us=None), quota_range=quotas)
 
 
 def _keep_claimed_cpu_time(desired: Intent, key: PodCgroup | ContainerCgroup, pod: Pod) -> Intent:
@@ -192,6 +240,16 @@ class Intents:
         wanted = self.of(key)
         return wanted.settings.cpus != wanted.own
 
+    def with_quotas_for(self, observed: Mapping[CgroupKey, Observed]) -> Intents:
+        """Return a copy in which each of these cgroups gets a quota if its present one is outside its range."""
+        changes = {}
+        for key, seen in observed.items() if self._rules.resizing else ():
+            wanted = self.of(key)
+            if wanted.quota_range is not None:
+                quota_us = wanted.quota_range.correct(seen.quota_us)
+                changes[key] = replace(wanted, settings=replace(wanted.settings, quota_us=quota_us))
+        return self.with_overrides(changes)
+
     def with_overrides(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
         """Return a copy in which `changes` override the desired settings of some cgroups."""
         if not changes:
@@ -237,14 +295,16 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
         lifted = False
     else:
         lifted = _is_pod_quota_disabled(cpu_state, pod, options)
-    bounds = _compute_pod_request_and_limits(pod)
+    bounds = compute_pod_request_and_limits(pod)
+    limit_us = quota_for_limit(bounds.cpu_limit_millis)
+    quota_us = NO_LIMIT if lifted else limit_us
     if uid not in options.owned:
-        quota = _pod_cfs_quota(bounds, quota_disabled=lifted) if own or uid in options.unpinned else None
-        limit = _pod_cfs_quota(bounds, quota_disabled=False) if lifted else None
-        return Intent(Settings(cpus=cpus or None, quota_us=quota), own, limit)
+        is_managed = own or uid in options.unpinned
+        settings = Settings(cpus=cpus or None, quota_us=quota_us if is_managed else None)
+        return Intent(settings, own, limit_us if lifted else None)
     settings = Settings(
         cpus=cpus or None,
-        quota_us=_pod_cfs_quota(bounds, quota_disabled=lifted),
+        quota_us=quota_us,
         shares=shares_of(bounds.cpu_request_millis),
         memory_bytes=_round_down_to_pages(bounds.memory_limit_bytes, options.page_bytes),
     )
@@ -264,10 +324,6 @@ def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions
     return needs_no_pod_quota(pod, list_exclusive_containers(cpu_state, pod))
 
 
-def _pod_cfs_quota(pod_totals: _PodRequestAndLimits, *, quota_disabled: bool) -> int:
-    return NO_LIMIT if quota_disabled or pod_totals.cpu_limit_millis is None else quota_of(pod_totals.cpu_limit_millis)
-
-
 def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, options: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
     special = SpecialCPUs(options.reserved, options.isolated)
@@ -284,12 +340,12 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
         return Intent(base, own)
     if _lacks_cpus(grants.cpu, pod, container, options):
         cpus = own | find_pool_with_init_cpus(grants.cpu, pod, name, special)
-        return Intent(Settings(cpus, base.mems, quota_us=_quota_set_by_kubelet(pod, container)), own)
+        return Intent(Settings(cpus, base.mems, quota_us=find_container_quota(pod, container)), own)
     quota = _adjusted_container_quota(grants.cpu, pod, container, options)
     if uid not in options.owned:
         return Intent(Settings(base.cpus, base.mems, quota_us=quota), own)
     if quota is None:  # without a limit of its own, the container is bound by its pod's cgroup
-        quota = _quota_set_by_kubelet(pod, container) if container.resources.limits.get("cpu") else NO_LIMIT
+        quota = find_container_quota(pod, container) if container.resources.limits.get("cpu") else NO_LIMIT
     memory = container.resources.limits.get("memory")
     settings = Settings(
         cpus=base.cpus,
@@ -325,30 +381,15 @@ def _adjusted_container_quota(
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
     if own:
-        return _quota_set_by_kubelet(pod, container)
+        return find_container_quota(pod, container)
     if _is_pod_quota_disabled(cpu_state, pod, options):
         exclusive = list_exclusive_containers(cpu_state, pod)
         lowered = options.lowered_limits.get(pod.uid, {})
-        return _quota_for_limit(shared_limit_millis(pod, exclusive, container, lowered))
+        return quota_for_limit(shared_limit_millis(pod, exclusive, container, lowered))
     # the quota may have been lowered or removed under an earlier allocation or configuration
     if pod.uid in cpu_state.entries or pod.uid in options.unpinned:
-        return _quota_set_by_kubelet(pod, container)
+        return find_container_quota(pod, container)
     return None
-
-
-def find_kubelet_quota(key: PodCgroup | ContainerCgroup, pod: Pod) -> int | None:
-    """Return the CFS quota that the kubelet sets for a pod of this size; None for a container that is not in its spec."""
-    if isinstance(key, PodCgroup):
-        return _pod_cfs_quota(_compute_pod_request_and_limits(pod), quota_disabled=False)
-    return next((_quota_set_by_kubelet(pod, each) for each in pod.containers if each.name == key.container), None)
-
-
-def _quota_for_limit(limit_millis: int) -> int:
-    return quota_of(limit_millis) if limit_millis else NO_LIMIT
-
-
-def _quota_set_by_kubelet(pod: Pod, container: Container) -> int:
-    return _quota_for_limit(kubelet_limit_millis(pod, container))
 
 
 def _shares_set_by_kubelet(pod: Pod, container: Container) -> int:
@@ -373,37 +414,5 @@ def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, onli
         pod_entries=dict.fromkeys(grants.memory.pod_entries, everywhere),
     )
     unpinned = frozenset(uid for uid in pods if holds(grants, uid)) - rules.owned | rules.unpinned
-    return Intents(Grants(CPUState(online), memory), pods, replace(rules, unpinned=unpinned, strict_pod_quota=True))
-
-
-_SPEC = SizingOptions()  # a pod's record holds its allocated resources as the spec
-
-
-@dataclass(frozen=True, slots=True)
-class _PodRequestAndLimits:
-    """The total requests and limits for a pod's cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
-
-    Each limit is the pod-level limit, if set. Otherwise, if every container has a limit, it is the peak sum of the
-    limits of the containers that run at the same time.
-    """
-
-    cpu_request_millis: int  # for cpu.shares
-    cpu_limit_millis: int | None  # None: no limit
-    memory_limit_bytes: int | None
-
-
-def _compute_pod_request_and_limits(pod: Pod) -> _PodRequestAndLimits:
-    """Return the total requests and limits of a pod, including its overhead."""
-    request = pod_requests(pod, _SPEC).get("cpu")
-    limits = pod_limits(pod, _SPEC)
-    return _PodRequestAndLimits(
-        cpu_request_millis=request.milli_value() if request else 0,
-        cpu_limit_millis=limits["cpu"].milli_value() if _has_pod_wide_limit(pod, "cpu") else None,
-        memory_limit_bytes=limits["memory"].value() if _has_pod_wide_limit(pod, "memory") else None,
-    )
-
-
-def _has_pod_wide_limit(pod: Pod, resource: str) -> bool:
-    if pod.resources is not None and pod.resources.limits.get(resource):
-        return True
-    return bool(pod.containers) and all(one.resources.limits.get(resource) for one in pod.containers)
+    options = replace(rules, unpinned=unpinned, strict_pod_quota=True, is_released=True)
+    return Intents(Grants(CPUState(online), memory), pods, options)

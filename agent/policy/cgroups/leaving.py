@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import Pod
 from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.kubelet_quotas import find_kubelet_quota
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings
 from agent.policy.pods.cpu_limits import pod_limit_millis
@@ -116,7 +117,11 @@ class SavedRelease:
 
     def quota_of(self, key: CgroupKey) -> int | None:
         """Return the quota for the saved limit; None if pinfold has never changed this cgroup's quota."""
-        return self.intents.of(key).settings.quota_us
+        return self.intents.of(key).settings_with_quota.quota_us
+
+    def allocated_quota_of(self, key: PodCgroup | ContainerCgroup) -> int:
+        """Return the quota for the saved allocated size, which the agent may have written before the kubelet did."""
+        return (key.pod in self.pods and find_kubelet_quota(key, self.pods[key.pod])) or NO_LIMIT
 
 
 def decide_released_settings(
@@ -132,7 +137,7 @@ def decide_released_settings(
     containers = {key: seen for key, seen in observed.items() if isinstance(key, ContainerCgroup)}
     growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their saved limits
     for key in containers:
-        saved_us, spec_us = saved.quota_of(key) or NO_LIMIT, spec_quotas.get(key.instance, NO_LIMIT)
+        saved_us, spec_us = saved.allocated_quota_of(key), spec_quotas.get(key.instance, NO_LIMIT)
         if NO_LIMIT not in (saved_us, spec_us) and not key.inner:
             growth_us[key.pod] += spec_us - saved_us
 
@@ -154,11 +159,12 @@ def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, growt
     saved_us = saved.quota_of(key)
     if saved_us is None:
         return None
-    if seen.quota_us != NO_LIMIT:  # pinfold only removes a pod's quota, so this is the kubelet's
+    allocated_us = saved.allocated_quota_of(key)
+    if seen.quota_us not in (NO_LIMIT, allocated_us):  # it is the kubelet's
         return seen.quota_us
     if saved_us == NO_LIMIT or pod_limit_millis(saved.pods[key.pod]):
         return saved_us
-    return saved_us + max(growth_us, 0)  # an init container can keep the limit from falling
+    return max(saved_us, allocated_us + growth_us)  # an init container can keep the limit from falling
 
 
 def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Observed, spec_us: int) -> int | None:
@@ -175,6 +181,6 @@ def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Obs
         return max(current_us, *limits) if limits and current_us not in limits else None
     if saved_us is None:
         return None
-    if spec_us == NO_LIMIT and key.container in sharers:
+    if spec_us == NO_LIMIT and (key.container in sharers or current_us == saved.allocated_quota_of(key)):
         return max(current_us, saved_us)
     return max(current_us, spec_us)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from agent.model.state import PodRecord, ResizeState
 from agent.policy.cgroups.drift import KUBELET, Drift
-from agent.policy.cgroups.intents import find_kubelet_quota
+from agent.policy.cgroups.kubelet_quotas import find_kubelet_quota
 from agent.policy.cgroups.names import QOSCgroup
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.resize.state import same_sizes

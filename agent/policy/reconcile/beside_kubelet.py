@@ -7,11 +7,12 @@ grow, the pod is marked `degraded` and keeps what it has.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from agent.model.kubelet_texts import describe_cause
 from agent.model.pod import Pod
-from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
+from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall, State
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason
 from agent.policy.grants import holds
@@ -102,6 +103,18 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
         generation=before.generation + edited,
     )
     return replace(record, pod=pod, resize=resize)
+
+
+def find_unsaved_resizes(state: State, wanted: Iterable[DesiredPod]) -> dict[str, PodRecord]:
+    """Return the records that `follow_sizes` would change, with those changes, by UID."""
+    unsaved = {}
+    for desired in wanted:
+        record = state.pods.get(desired.pod.uid)
+        if record is None or record.is_force_deleted or not admitted_by_kubelet(desired.source):
+            continue
+        if (reported := follow_sizes(record, desired, now_seconds=0.0)) != record:
+            unsaved[desired.pod.uid] = reported
+    return unsaved
 
 
 def _revert_unconfirmed_resources(desired: DesiredPod, last_known: Pod) -> DesiredPod:

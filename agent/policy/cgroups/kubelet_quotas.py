@@ -1,0 +1,112 @@
+"""The CFS quotas that the kubelet gives its cgroups, and which of them pinfold may write during a resize.
+
+A container shrinks from 3500m to 500m. The kubelet accepts that, and writes the new quota later, or never if the memory limit
+would be below the usage. Until the status shows the result, either quota can be the kubelet's, so pinfold replaces neither.
+
+Outside a resize, pinfold enforces the kubelet's quota in every pass. A finite quota can be an outdated one that pinfold has
+restored, and the kubelet would never correct that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from agent.model.pod import Container, Pod
+from agent.model.state import PodRecord, ResizeState
+from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import MIN_QUOTA_US, NO_LIMIT, quota_of
+from agent.policy.pods.cpu_limits import kubelet_limit_millis
+from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
+
+_ANY_QUOTA_US = 1 << 64  # above every quota that the kernel accepts
+
+
+@dataclass(frozen=True, slots=True)
+class QuotaRange:
+    """The quotas that are right for a cgroup, in microseconds."""
+
+    wanted_us: int  # for a cgroup that has none of them
+    lowest_us: int
+    highest_us: int
+
+    def correct(self, found_us: int | None) -> int | None:
+        """Return the quota to write, or None to keep the one that was found."""
+        return None if found_us is None or self.lowest_us <= found_us <= self.highest_us else self.wanted_us
+
+
+def find_quota_range(
+    key: PodCgroup | ContainerCgroup, reported: PodRecord, *, is_last_write: bool, has_pod_quota: bool
+) -> QuotaRange | None:
+    """Return the finite quotas that the pod's sizes allow; None if a size has no limit.
+
+    reported: the pod as its source has last reported it.
+    is_last_write: pinfold may not see the end of the resize. The larger quota is then safe, also if the resize is reverted.
+    has_pod_quota: False if pinfold has removed the quota of the pod's cgroup.
+    """
+    allocated_us = find_kubelet_quota(key, reported.pod) or NO_LIMIT
+    actual_us = find_kubelet_quota(key, reported.resize.actual or reported.pod) or NO_LIMIT
+    if NO_LIMIT in (allocated_us, actual_us):
+        return None
+    larger_us = max(allocated_us, actual_us)
+    is_pending = (
+        reported.resize.state is ResizeState.PENDING
+    )  # the kubelet may be applying a size that is not reported yet
+    if is_last_write:
+        return QuotaRange(larger_us, larger_us, _ANY_QUOTA_US if is_pending else larger_us)
+    if is_pending:
+        return QuotaRange(allocated_us, MIN_QUOTA_US, _ANY_QUOTA_US)
+    # Without a quota on the pod, the kubelet writes the pod's new quota first. cgroup v1 rejects that while a container has more.
+    pod_us = find_kubelet_quota(PodCgroup(key.pod), reported.pod) or NO_LIMIT
+    if not has_pod_quota and allocated_us <= pod_us < larger_us:
+        return QuotaRange(allocated_us, allocated_us, pod_us)
+    return QuotaRange(allocated_us, allocated_us, larger_us)
+
+
+def find_kubelet_quota(key: PodCgroup | ContainerCgroup, pod: Pod) -> int | None:
+    """Return the CFS quota that the kubelet sets for a pod of this size; None for a container that is not in its spec."""
+    if isinstance(key, PodCgroup):
+        return quota_for_limit(compute_pod_request_and_limits(pod).cpu_limit_millis)
+    return next((find_container_quota(pod, each) for each in pod.containers if each.name == key.container), None)
+
+
+def find_container_quota(pod: Pod, container: Container) -> int:
+    """Return the CFS quota that the kubelet sets for one of the pod's containers."""
+    return quota_for_limit(kubelet_limit_millis(pod, container))
+
+
+def quota_for_limit(limit_millis: int | None) -> int:
+    """Convert a CPU limit to a CFS quota. 0 and None mean no limit."""
+    return quota_of(limit_millis) if limit_millis else NO_LIMIT
+
+
+_SPEC = SizingOptions()  # a pod's record holds its allocated resources as the spec
+
+
+@dataclass(frozen=True, slots=True)
+class PodRequestAndLimits:
+    """The total requests and limits for a pod's cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
+
+    Each limit is the pod-level limit, if set. Otherwise, if every container has a limit, it is the peak sum of the
+    limits of the containers that run at the same time.
+    """
+
+    cpu_request_millis: int  # for cpu.shares
+    cpu_limit_millis: int | None  # None: no limit
+    memory_limit_bytes: int | None
+
+
+def compute_pod_request_and_limits(pod: Pod) -> PodRequestAndLimits:
+    """Return the total requests and limits of a pod, including its overhead."""
+    request = pod_requests(pod, _SPEC).get("cpu")
+    limits = pod_limits(pod, _SPEC)
+    return PodRequestAndLimits(
+        cpu_request_millis=request.milli_value() if request else 0,
+        cpu_limit_millis=limits["cpu"].milli_value() if _has_pod_wide_limit(pod, "cpu") else None,
+        memory_limit_bytes=limits["memory"].value() if _has_pod_wide_limit(pod, "memory") else None,
+    )
+
+
+def _has_pod_wide_limit(pod: Pod, resource: str) -> bool:
+    if pod.resources is not None and pod.resources.limits.get(resource):
+        return True
+    return bool(pod.containers) and all(one.resources.limits.get(resource) for one in pod.containers)

@@ -11,7 +11,15 @@ from operator import attrgetter
 from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
-from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intent, Intents, LoweredLimits, released
+from agent.policy.cgroups.intents import (
+    AddedCPUs,
+    CgroupOptions,
+    Intent,
+    Intents,
+    LoweredLimits,
+    is_pod_quota_disabled,
+    released,
+)
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
@@ -84,14 +92,16 @@ class EnforcementTarget:
     @cached_property
     def limit_sharers(self) -> Mapping[str, list[str]]:
         """The containers that share what the exclusive ones leave of their pod's CPU limit, by UID."""
-        if self.released or self.strict_pod_quota or not (self.cfs_quota and self.lift_quotas):
+        if self.released or not self.cfs_quota:
             return {}
         cpu = self.state.grants.cpu
         sharers = {}
         for uid, exclusive in cpu.entries.items():
             if uid not in self.state.pods or uid in cpu.pod_entries:
                 continue
-            if containers := list_limit_sharers(self.state.pods[uid].pod, exclusive):
+            pod = self.state.pods[uid].pod
+            containers = list_limit_sharers(pod, exclusive)
+            if containers and is_pod_quota_disabled(cpu, pod, self.options_for_pods):
                 sharers[uid] = [container.name for container in containers]
         return sharers
 

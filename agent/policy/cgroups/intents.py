@@ -133,7 +133,7 @@ def _follow_resize(
 ) -> Intent:
     """Take a finite quota from the pod's reported sizes. The saved allocation still decides which quotas are removed."""
     reported = options.resizing[key.pod]
-    has_pod_quota = not _is_pod_quota_disabled(cpu_state, saved, options)
+    has_pod_quota = not is_pod_quota_disabled(cpu_state, saved, options)
     is_last_write = options.is_released or reported.is_force_deleted
     quotas = find_quota_range(key, reported, is_last_write=is_last_write, has_pod_quota=has_pod_quota)
     if quotas is None:
@@ -276,6 +276,10 @@ def _lacks_cpus(cpu_state: CPUState, pod: Pod, container: Container, options: Cg
     return resources.requests.get("cpu", ZERO).value() > len(own)
 
 
+def _has_short_container(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
+    return any(_lacks_cpus(cpu_state, pod, container, options) for container in pod.containers)
+
+
 def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, options: CgroupOptions) -> Intent:
     pod_cpus = cpu_state.pod_entries.get(uid, CPUSet())
     own = pod_cpus or union(cpu_state.entries.get(uid, {}).values())
@@ -290,11 +294,11 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
     is_stranded = options.online is not None and not all(
         cpus & options.online for cpus in cpu_state.entries.get(uid, {}).values()
     )
-    if pod_cpus and (is_stranded or any(_lacks_cpus(cpu_state, pod, each, options) for each in pod.containers)):
+    if pod_cpus and (is_stranded or _has_short_container(cpu_state, pod, options)):
         cpus |= cpu_state.default
         lifted = False
     else:
-        lifted = _is_pod_quota_disabled(cpu_state, pod, options)
+        lifted = is_pod_quota_disabled(cpu_state, pod, options)
     bounds = compute_pod_request_and_limits(pod)
     limit_us = quota_for_limit(bounds.cpu_limit_millis)
     quota_us = NO_LIMIT if lifted else limit_us
@@ -311,13 +315,16 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
     return Intent(settings, own)
 
 
-def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
+def is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
     """Return whether the pod's cgroup should have no CFS quota.
 
     A pod with a pod-level allocation needs no quota, if its cpuset already holds it to its limit. In container scope,
     the pod's other containers could use up the quota, and throttle a container with exclusive CPUs.
+
+    The quota stays while a container lacks CPUs. Without it, the kubelet would write the pod's quota first in the resize back,
+    and cgroup v1 would reject that as below the container's.
     """
-    if options.strict_pod_quota or not options.lift_quotas:
+    if options.strict_pod_quota or not options.lift_quotas or _has_short_container(cpu_state, pod, options):
         return False
     if pod.uid in cpu_state.pod_entries:  # it can keep more CPUs than its limit after a resize
         return not 0 < pod_limit_millis(pod) < 1000 * len(cpu_state.pod_entries[pod.uid])
@@ -382,7 +389,7 @@ def _adjusted_container_quota(
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
     if own:
         return find_container_quota(pod, container)
-    if _is_pod_quota_disabled(cpu_state, pod, options):
+    if is_pod_quota_disabled(cpu_state, pod, options):
         exclusive = list_exclusive_containers(cpu_state, pod)
         lowered = options.lowered_limits.get(pod.uid, {})
         return quota_for_limit(shared_limit_millis(pod, exclusive, container, lowered))

@@ -21,7 +21,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.sandboxes import compute_released_spec_settings, compute_spec_settings, is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
-from agent.policy.cgroups.spec_quotas import keep_newer_quota
+from agent.policy.cgroups.spec_quotas import is_quota_before_resize, keep_newer_quota
 from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.worker import RetryLoop
@@ -123,10 +123,11 @@ class SandboxUpdater(Feature):
         if sent == settings and not self._has_unwanted_quota(key, settings):
             return
         if settings.quota_us is not None:
-            stored_us = self._client.get_container_quota(key.instance)
-            # A quota that was sent from here is not newer. It may have overwritten the kubelet's, which is not sent again.
-            if sent is None or stored_us != sent.quota_us:
-                settings = keep_newer_quota(settings, target.state.pods[key.pod], key.container, stored_us)
+            record, stored_us = target.state.pods[key.pod], self._client.get_container_quota(key.instance)
+            # A quota that an agent has sent is not newer. It may have overwritten the kubelet's, which is not sent again.
+            is_own = sent is not None and stored_us == sent.quota_us
+            if not is_own and not is_quota_before_resize(record, key.container, stored_us):
+                settings = keep_newer_quota(settings, record, key.container, stored_us)
             if settings.quota_us is None and sent == settings:
                 return
         was_sent = self._sent.pop(key.instance, None) is not None  # a failed update can be partly applied

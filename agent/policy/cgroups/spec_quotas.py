@@ -14,6 +14,7 @@ from dataclasses import replace
 from agent.model.pod import CPU
 from agent.model.state import PodRecord, ResizeState
 from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.kubelet_quotas import find_kubelet_quota
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import PinPlan
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of
@@ -47,6 +48,14 @@ def keep_newer_quota(settings: Settings, record: PodRecord, name: str, stored_us
         ):
             return replace(settings, quota_us=None)
     return settings
+
+
+def is_quota_before_resize(record: PodRecord, name: str, stored_us: int) -> bool:
+    """Return whether a spec still has the old quota of a resize that the kubelet has accepted, and does not hold back."""
+    resize = record.resize
+    if resize.actual is None or resize.error:
+        return False
+    return stored_us == find_kubelet_quota(ContainerCgroup(record.pod.uid, name), resize.actual)
 
 
 def plan_quotas_beside_runtime(plan: PinPlan, intents: Intents, records: Mapping[str, PodRecord]) -> PinPlan:

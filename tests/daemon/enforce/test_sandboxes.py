@@ -257,6 +257,32 @@ def test_old_quota_that_has_overwritten_the_kubelets_is_replaced(node, cpu, quot
         wait_until(lambda: node.runtime.spec(main)[1] == quota, lambda: str(node.runtime.spec(main)))
 
 
+@pytest.mark.parametrize(("cpu", "cpus", "quota"), [("3", "1-2,4", 300_000), ("1", "1", 100_000)])
+@pytest.mark.long(light=True)
+def test_old_quota_is_replaced_although_the_agent_restarts_while_the_resize_is_pending(node, cpu, cpus, quota):
+    main, proxy = node.run_sandbox("db", main="2", proxy="1")
+    with node.updating():
+        node.wait_for_spec(main, "1-2", -1)
+        status = request_resize(node, cpu)
+        node.wait_for_spec(main, "1-2", 200_000)  # the kubelet's update came just before, and is not repeated
+        node.wait_for_spec(proxy, "3", 100_000)
+    status["allocatedResources"] = {"cpu": cpu, "memory": "64Mi"}
+    with node.updating():
+        node.wait_for_spec(main, cpus, quota)
+
+
+@pytest.mark.long(light=True)
+def test_old_quota_stays_while_the_kubelet_holds_back_a_decrease(node):
+    main, _ = node.run_sandbox("db", main="3", log="0.5")
+    with node.updating():
+        node.wait_for_spec(main, "1-3", 300_000)
+    request_resize(node, "2")["allocatedResources"] = {"cpu": "2", "memory": "64Mi"}
+    blocked = {"type": "PodResizeInProgress", "status": "True", "reason": "Error", "message": "cannot decrease memory"}
+    node.pods["db"]["status"]["conditions"] = [blocked]
+    with node.updating():
+        node.wait_for_spec(main, "1-2", 300_000)
+
+
 @pytest.mark.long(light=True)
 def test_only_container_gets_no_quota_that_could_overwrite_the_kubelets(node):
     (vm,) = node.run_sandbox("db", main="1")

@@ -116,7 +116,7 @@ class SavedRelease:
     sharers: Mapping[str, Collection[str]]  # by UID: the names of the containers whose quotas pinfold may have lowered
 
     def quota_of(self, key: CgroupKey) -> int | None:
-        """Return the quota for the saved limit; None if pinfold has never changed this cgroup's quota."""
+        """Return the larger quota of the saved sizes; None if pinfold has never changed this cgroup's quota."""
         return self.intents.of(key).settings_with_quota.quota_us
 
     def allocated_quota_of(self, key: PodCgroup | ContainerCgroup) -> int:
@@ -135,7 +135,7 @@ def decide_released_settings(
     nodes: the NUMA nodes with memory.
     """
     containers = {key: seen for key, seen in observed.items() if isinstance(key, ContainerCgroup)}
-    growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their saved limits
+    growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their allocated limits, if known
     for key in containers:
         saved_us, spec_us = saved.allocated_quota_of(key), spec_quotas.get(key.instance, NO_LIMIT)
         if NO_LIMIT not in (saved_us, spec_us) and not key.inner:
@@ -144,7 +144,7 @@ def decide_released_settings(
     settings: dict[CgroupKey, Settings] = {}
     for pod, seen in observed.items():
         if isinstance(pod, PodCgroup):
-            settings[pod] = Settings(quota_us=_decide_pod_quota(saved, pod, seen, growth_us[pod.pod]))
+            settings[pod] = Settings(quota_us=_decide_pod_quota(saved, pod, seen, growth_us.get(pod.pod)))
     for key, seen in containers.items():
         quota_us = _decide_container_quota(saved, key, seen, spec_quotas.get(key.instance, NO_LIMIT))
         pod_us = settings.get(PodCgroup(key.pod), Settings()).quota_us or NO_LIMIT
@@ -155,16 +155,16 @@ def decide_released_settings(
     return settings
 
 
-def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, growth_us: int) -> int | None:
+def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, growth_us: int | None) -> int | None:
     saved_us = saved.quota_of(key)
     if saved_us is None:
         return None
     allocated_us = saved.allocated_quota_of(key)
     if seen.quota_us not in (NO_LIMIT, allocated_us):  # it is the kubelet's
         return seen.quota_us
-    if saved_us == NO_LIMIT or pod_limit_millis(saved.pods[key.pod]):
+    if saved_us == NO_LIMIT or growth_us is None or pod_limit_millis(saved.pods[key.pod]):
         return saved_us
-    return max(saved_us, allocated_us + growth_us)  # an init container can keep the limit from falling
+    return allocated_us + max(growth_us, 0)  # an init container can keep the limit from falling
 
 
 def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Observed, spec_us: int) -> int | None:
@@ -173,14 +173,15 @@ def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Obs
     sharers = saved.sharers.get(key.pod, ())
     if current_us is None:
         return None
+    allocated_us = saved.allocated_quota_of(key)
     if current_us == NO_LIMIT:
-        return None if saved_us is None else max(saved_us, spec_us)
+        return saved_us if saved_us is None or spec_us == NO_LIMIT else max(allocated_us, spec_us)
     if not key.container:
         # Only the runtime knows which container this is, so it gets the highest limit that it can have.
         limits = [saved.quota_of(ContainerCgroup(key.pod, name)) or NO_LIMIT for name in sharers]
         return max(current_us, *limits) if limits and current_us not in limits else None
     if saved_us is None:
         return None
-    if spec_us == NO_LIMIT and (key.container in sharers or current_us == saved.allocated_quota_of(key)):
+    if spec_us == NO_LIMIT and (key.container in sharers or current_us == allocated_us):
         return max(current_us, saved_us)
     return max(current_us, spec_us)

@@ -254,7 +254,7 @@ def _find_container_cgroups(
 def keep_inherited_cpus(
     config: Config, state: State, online_cpus: CPUSet, runtime: CRIClient | None, access: CgroupAccess
 ) -> None:
-    """Give each container that inherits its CPUs a cpuset with them. Raises CgroupError.
+    """Give each container that only its parents confine a cpuset with its present CPUs. Raises CgroupError.
 
     A reset of its parents would otherwise let it use exclusive CPUs until the kubelet updates it.
 
@@ -275,7 +275,7 @@ def keep_inherited_cpus(
         if isinstance(key, ContainerCgroup):
             with suppress(CgroupGoneError):
                 seen = hierarchy.observe(group)
-                if seen.follows_parent(online_cpus) and not online_cpus <= seen.effective:
+                if seen.cpus != seen.effective and not online_cpus <= seen.effective:
                     writer.write(group, Settings(cpus=seen.effective))
 
 

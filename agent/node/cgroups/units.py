@@ -85,12 +85,18 @@ class UnitWriter:
     def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         self._store_direct_writes()
         try:
-            return self._hierarchy.observe(group, settings_to_read)
+            seen = self._hierarchy.observe(group, settings_to_read)
         except NoControllerError:
             if group.suffix != ".slice":
                 raise
-        # systemd enables cpuset for a slice only when a unit needs it: with the first container, or with our first write.
-        return Observed(effective=self.observe(group.parent).effective)
+            # systemd enables cpuset for a slice only when a unit needs it: with the first container, or with our first write.
+            return Observed(effective=self.observe(group.parent).effective)
+        # In a resize, systemd applies the cpuset that it has loaded. That can happen to be the one that is desired now.
+        stored = self._stored.get(group)
+        if stored is None or stored.cpus in (None, seen.cpus):
+            return seen
+        is_locked = not seen.cpus and self._hierarchy.children_block_parents()  # the kernel has rejected the stored one
+        return replace(seen, has_other_stored_cpus=not is_locked)
 
     def prepare_memory_limit(self, group: PurePosixPath, limit_bytes: int) -> int | None:
         return self._hierarchy.prepare_memory_limit(group, limit_bytes)

@@ -152,7 +152,7 @@ def _plan_cpuset_writes(
     * A cgroup with exclusive CPUs drops only the CPUs that its pod loses in step 1, and moves in step 2.
     """
     final = desired.settings.cpus
-    if final is None or observed.has_cpus_of(desired.settings):
+    if final is None or (observed.has_cpus_of(desired.settings) and not observed.has_other_stored_cpus):
         return []
     if desired.settings.inherits:
         return [(PinStep.WIDEN, final)]

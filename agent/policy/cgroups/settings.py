@@ -112,6 +112,8 @@ class Observed:
     # None if not read, because `mems` is inherited or always equals the effective value
     effective_mems: NodeMask | None = None
     withheld: CPUSet = field(default_factory=CPUSet)  # configured CPUs that another cgroup's cpuset partition has taken
+    # The cpuset that pinfold has stored for systemd differs from `cpus`, and a daemon-reload would bring it back.
+    has_other_stored_cpus: bool = False
 
     def matches_cpuset(self, cpus: CPUSet) -> bool:
         """Return whether both the configured and the effective cpuset equal `cpus`.

@@ -240,9 +240,13 @@ class UnitWriter:
         """Take over the results of `write_directly`, so that the next call to systemd does not revert them."""
         while self._direct_writes:
             group, settings = self._direct_writes.popleft()
-            self._store(group, settings, self._write_drop_ins)
             if settings.cpus and self._can_load_later(group):
-                self._unloaded[group] = settings.cpus
+                cpus = settings.cpus
+                with suppress(CgroupError):  # a write that the loop had begun before can have replaced them
+                    cpus = self._hierarchy.observe(group, Settings()).cpus or cpus
+                self._unloaded[group] = cpus
+                settings = replace(settings, cpus=cpus)
+            self._store(group, settings, self._write_drop_ins)
 
     def _write_pod_cpus(self, group: PurePosixPath, settings: Settings) -> bool:
         """Write the CPUs of a pod's slice without calling systemd. Return False if this write needs systemd."""

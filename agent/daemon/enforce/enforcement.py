@@ -142,7 +142,15 @@ class Enforcement:
 
     def needs_apply(self, target: EnforcementTarget) -> bool:
         """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
-        return bool(self._stale) or not target.is_same_as(self._last.target) or self._has_new_container()
+        if self._stale or not target.is_same_as(self._last.target):
+            return True
+        return self._has_new_container() or self._has_missing_container_ended()
+
+    def _has_missing_container_ended(self) -> bool:
+        """A container that an outdated status lists has no tasks, like one in a sandbox, so its pod has got the shared pool."""
+        tasks = self._last.located.tasks
+        ended = self._last.running.difference(self.running_containers)
+        return any(key in tasks and not tasks[key].is_managed for key in ended)
 
     def _has_new_container(self) -> bool:
         last = self._last

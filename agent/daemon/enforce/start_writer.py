@@ -75,15 +75,20 @@ class StartWriter:
         available = pod.effective | seen.groups[key].effective  # these differ if the container is a cpuset partition
         is_confined = not cpus <= available
         if is_confined:
-            own = intents.of(PodCgroup(key.pod)).own
-            if pod.cpus and not own <= pod.cpus:
-                pod_write = pod_group, Settings(pod.cpus | own)
-            cpus &= available | own
+            missing_cpus = intents.of(PodCgroup(key.pod)).own
+            if pod.cpus and not cpus & (available | missing_cpus):  # the pod has just lost its pod-level allocation
+                missing_cpus |= cpus
+            if pod.cpus and not missing_cpus <= pod.cpus:
+                pod_write = pod_group, Settings(pod.cpus | missing_cpus)
+            cpus &= available | missing_cpus
         if wanted.cpus and not cpus:
             raise CgroupError(str(key), f"its pod's cgroup has none of the CPUs {wanted.cpus}")
+        # The loop may let such a container inherit its CPUs, and would take a cpuset from here for drift.
+        may_inherit = pod.effective == cpus and not intents.of(PodCgroup(key.pod)).own
         writes = []
         for group in groups:
-            missing = lacking(observed[group], replace(wanted, cpus=cpus or None))
+            is_inherited = may_inherit and observed[group].follows_parent(target.machine.topology.all)
+            missing = lacking(observed[group], replace(wanted, cpus=None if is_inherited else cpus or None))
             if missing:
                 writes.append((group, missing))
         could_lock_pod = (

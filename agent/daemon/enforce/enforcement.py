@@ -369,6 +369,9 @@ class Enforcement:
         applied = self.enforcer.apply(plan)
         converged = {key: intents.of(key).settings for key in seen.groups if key not in written}
         self.enforcer.mark_converged(converged, is_complete=read.scope is None)
+        if not waiting_limits:  # a cgroup that needed one write can have got its other settings in another way
+            done = written - applied.failed.keys()
+            self.enforcer.mark_converged({key: intents.of(key).settings for key in done}, is_complete=False)
 
         resizing = in_progress(target.state)
         faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}

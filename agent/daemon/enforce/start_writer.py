@@ -2,7 +2,7 @@
 
 The cpuset is not put into the container's spec instead, because the runtime would repeat it in every resize, even after an
 uninstall. The loop checks the pod afterward. It also writes the pod's own cgroup, which may need a call to systemd. If it has not
-done so in time, the gate adds the pod's exclusive CPUs there.
+done so in time, the gate adds the pod's exclusive CPUs there, or the shared pool if the container would have no CPU.
 """
 
 from __future__ import annotations

@@ -25,8 +25,9 @@ from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, shares_d
 
 
 class PinStep(IntEnum):
-    """One of the three ordered phases of cgroup writes: shrink cpusets, add exclusive CPUs, widen cpusets."""
+    """The ordered phases of cgroup writes: shrink cpusets, add exclusive CPUs, widen cpusets."""
 
+    BRIDGE = 0  # a pod that keeps none of its CPUs has the old and the new ones while its containers move
     SHRINK = 1
     GRANT = 2
     WIDEN = 3
@@ -122,14 +123,18 @@ def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, O
 
 
 def _plan_cgroup_writes(key: CgroupKey, observed: Observed, desired: Intent, unchanged_pod_cpus: CPUSet) -> list[Pin]:
-    """Return the writes that one cgroup needs, at most one per phase (shrink, grant, widen)."""
+    """Return the writes that one cgroup needs, at most one per phase."""
     sets = dict(_plan_cpuset_writes(observed, desired, unchanged_pod_cpus))
+    final = desired.settings.cpus
+    if isinstance(key, PodCgroup) and final and observed.cpus and not observed.cpus & final:
+        sets = {PinStep.BRIDGE: observed.cpus | final, PinStep.WIDEN: final}
     tightened, rest = _diff_settings_except_cpus(observed, desired.settings)
     if not (sets or tightened or rest):
         return []
     held = observed.effective
     writes: list[Pin] = []
-    for step, others in ((PinStep.SHRINK, tightened), (PinStep.GRANT, rest), (PinStep.WIDEN, Settings())):
+    for step in PinStep:
+        others = {PinStep.SHRINK: tightened, PinStep.GRANT: rest}.get(step, Settings())
         settings = others.overlaid(Settings(cpus=sets.get(step), inherits=desired.settings.inherits))
         if settings:
             writes.append(Pin(key, step, settings, desired.own, held))

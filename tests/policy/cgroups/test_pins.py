@@ -261,6 +261,22 @@ def _build_cgroup_tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
     return parents
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param("4-7", make_grants("0-3", {"next": "4-7"}), id="to the shared pool"),
+        pytest.param("0-3", make_grants("0-3", {"u": "4-7"}, u_db="4-5", u_log="6-7"), id="to a pod-level allocation"),
+    ],
+)
+def test_pod_that_keeps_none_of_its_cpus_moves_in_an_order_that_is_valid_for_cgroup_v1(before, after) -> None:
+    observed = observed_cgroups(u=before, u_db=before, u_log=before)
+    parents = {key_of(name): key_of("u") for name in ("u_db", "u_log")}
+    kernel = StrictKernel({key: seen.cpus for key, seen in observed.items()}, parents)
+    for pin in pins(after, {}, observed, THEIRS).pins:
+        kernel.write(pin)
+    assert kernel.sets == {key: intent(key, after, {}, THEIRS).settings.cpus for key in observed}
+
+
 @given(changes())
 def test_write_order_is_always_valid_for_cgroup_v1(change: Change) -> None:
     parents = _build_cgroup_tree(change)

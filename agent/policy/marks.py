@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from agent.model.cpuset import CPUSet
+from agent.model.pod import ContainerKind
 from agent.model.state import Affinity, FirstGrant, Grants, Obligation, PodPhase, PodProblem, PodRecord
 from agent.policy.differences import (
     RESIZE_REASONS,
@@ -107,9 +109,14 @@ def with_new_allocation(
         obligations.add(Obligation.EXCLUSIVE_CPUS)
         if managers.cpu.options.full_pcpus_only:
             obligations.add(Obligation.WHOLE_CORES)
+    first = FirstGrant.of(grants, record.pod.uid)
+    if record.was_resized and not grants.cpu.held_by(record.pod.uid):
+        # pinfold has enforced its quotas so far, and may have written an outdated one in this resize
+        lasting = (each.name for each in record.pod.containers if each.kind is not ContainerKind.INIT)
+        first = replace(first, cpus=dict.fromkeys(lasting, CPUSet()))
     return replace(
         grant_preferences(record, grants),
-        first=FirstGrant.of(grants, record.pod.uid),
+        first=first,
         affinities=affinities,
         obligations=frozenset(obligations),
     )

@@ -17,7 +17,7 @@ from agent.policy.cgroups.intents import (
     Intent,
     Intents,
     LoweredLimits,
-    is_pod_quota_disabled,
+    list_sharers,
     released,
 )
 from agent.policy.cgroups.names import CgroupKey
@@ -26,7 +26,6 @@ from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import count_hugepages
 from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows, list_unpinned
 from agent.policy.memorymanager.shortage import Pool, list_promises
-from agent.policy.pods.cpu_limits import list_limit_sharers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 
@@ -66,7 +65,11 @@ class EnforcementTarget:
     @cached_property
     def resizing(self) -> Mapping[str, PodRecord]:
         """See `CgroupOptions`."""
-        saved = {uid: record for uid, record in self.state.pods.items() if record.resize.state is not ResizeState.NONE}
+        saved = {
+            uid: record
+            for uid, record in self.state.pods.items()
+            if record.resize.state is not ResizeState.NONE or record.is_force_deleted
+        }
         return {**saved, **self.unsaved}
 
     @cached_property
@@ -96,13 +99,9 @@ class EnforcementTarget:
             return {}
         cpu = self.state.grants.cpu
         sharers = {}
-        for uid, exclusive in cpu.entries.items():
-            if uid not in self.state.pods or uid in cpu.pod_entries:
-                continue
-            pod = self.state.pods[uid].pod
-            containers = list_limit_sharers(pod, exclusive)
-            if containers and is_pod_quota_disabled(cpu, pod, self.options_for_pods):
-                sharers[uid] = [container.name for container in containers]
+        for uid in cpu.entries:
+            if uid in self.pods and (names := list_sharers(cpu, self.pods[uid], self.options_for_pods)):
+                sharers[uid] = names
         return sharers
 
     def counts_once_started(self, uid: str, name: str) -> bool:

@@ -83,7 +83,7 @@ class CgroupOptions:
     lowered_limits: LoweredLimits = field(default_factory=dict)
     added_cpus: AddedCPUs = field(default_factory=dict)
     isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`
-    # by UID: the kubelet's pods that are being resized, or whose new size is not saved, as they were last reported
+    # by UID: the kubelet's pods whose sizes may differ from the saved allocated ones, as they were last reported
     resizing: Mapping[str, PodRecord] = field(default_factory=dict)
     is_released: bool = False
 
@@ -133,9 +133,7 @@ def _follow_resize(
 ) -> Intent:
     """Take a finite quota from the pod's reported sizes. The saved allocation still decides which quotas are removed."""
     reported = options.resizing[key.pod]
-    has_pod_quota = not is_pod_quota_disabled(cpu_state, saved, options)
-    is_last_write = options.is_released or reported.is_force_deleted
-    quotas = find_quota_range(key, reported, is_last_write=is_last_write, has_pod_quota=has_pod_quota)
+    quotas = find_quota_range(key, reported, is_released=options.is_released)
     if quotas is None:
         return desired
     is_known = quotas.lowest_us == quotas.highest_us
@@ -143,14 +141,12 @@ def _follow_resize(
         return replace(desired, limit_us=quotas.wanted_us if is_known else UNKNOWN_QUOTA)
     if desired.settings.quota_us in (None, NO_LIMIT):
         return desired
-    if not has_pod_quota and isinstance(key, ContainerCgroup) and key.pod not in cpu_state.pod_entries:
-        exclusive = list_exclusive_containers(cpu_state, saved)
-        for sharer in list_limit_sharers(reported.pod, exclusive):
-            if (
-                sharer.name == key.container
-            ):  # its quota is not the kubelet's, and nothing else enforces the pod's limit
-                limit = shared_limit_millis(reported.pod, exclusive, sharer, options.lowered_limits.get(key.pod, {}))
-                return replace(desired, settings=replace(desired.settings, quota_us=quota_for_limit(limit)))
+    if isinstance(key, ContainerCgroup) and key.container in list_sharers(cpu_state, saved, options):
+        # its quota is not the kubelet's, and nothing else enforces the pod's limit
+        (container,) = (each for each in reported.pod.containers if each.name == key.container)
+        exclusive, lowered = cpu_state.entries[key.pod], options.lowered_limits.get(key.pod, {})
+        quota_us = quota_for_limit(shared_limit_millis(reported.pod, exclusive, container, lowered))
+        return replace(desired, settings=replace(desired.settings, quota_us=quota_us))
     if is_known:
         return replace(desired, settings=replace(desired.settings, quota_us=quotas.wanted_us))
     return replace(desired, settings=replace(desired.settings, quota_us=None), quota_range=quotas)
@@ -242,12 +238,15 @@ class Intents:
 
     def with_quotas_for(self, observed: Mapping[CgroupKey, Observed]) -> Intents:
         """Return a copy in which each of these cgroups gets a quota if its present one is outside its range."""
+        if not self._rules.resizing:
+            return self
+        ranges = {key: quotas for key in observed if (quotas := self.of(key).quota_range)}
+        kept = {key.pod for key in ranges if isinstance(key, PodCgroup) and ranges[key].allows(observed[key].quota_us)}
         changes = {}
-        for key, seen in observed.items() if self._rules.resizing else ():
-            wanted = self.of(key)
-            if wanted.quota_range is not None:
-                quota_us = wanted.quota_range.correct(seen.quota_us)
-                changes[key] = replace(wanted, settings=replace(wanted.settings, quota_us=quota_us))
+        for key, quotas in ranges.items():
+            is_pod_quota_kept = not isinstance(key, QOSCgroup) and key.pod in kept
+            if not quotas.allows(observed[key].quota_us, is_pod_quota_kept=is_pod_quota_kept):
+                changes[key] = replace(self.of(key), settings=self.of(key).settings_with_quota)
         return self.with_overrides(changes)
 
     def with_overrides(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
@@ -298,7 +297,7 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
         cpus |= cpu_state.default
         lifted = False
     else:
-        lifted = is_pod_quota_disabled(cpu_state, pod, options)
+        lifted = _is_pod_quota_disabled(cpu_state, pod, options)
     bounds = compute_pod_request_and_limits(pod)
     limit_us = quota_for_limit(bounds.cpu_limit_millis)
     quota_us = NO_LIMIT if lifted else limit_us
@@ -315,7 +314,7 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
     return Intent(settings, own)
 
 
-def is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
+def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
     """Return whether the pod's cgroup should have no CFS quota.
 
     A pod with a pod-level allocation needs no quota, if its cpuset already holds it to its limit. In container scope,
@@ -329,6 +328,14 @@ def is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions)
     if pod.uid in cpu_state.pod_entries:  # it can keep more CPUs than its limit after a resize
         return not 0 < pod_limit_millis(pod) < 1000 * len(cpu_state.pod_entries[pod.uid])
     return needs_no_pod_quota(pod, list_exclusive_containers(cpu_state, pod))
+
+
+def list_sharers(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> list[str]:
+    """Return the containers that share what the exclusive ones leave of their pod's CPU limit."""
+    if pod.uid in cpu_state.pod_entries:
+        return []
+    names = [container.name for container in list_limit_sharers(pod, cpu_state.entries.get(pod.uid, {}))]
+    return names if names and _is_pod_quota_disabled(cpu_state, pod, options) else []
 
 
 def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, options: CgroupOptions) -> Intent:
@@ -372,6 +379,9 @@ def _desired_memory_nodes(
     blocks = blocks_of(memory, owner)
     nodes = nodes_of(blocks or ())
     is_short = blocks is not None and pod is not None and owner[1] in find_missing_bytes(memory, pod)
+    if blocks is None and pod is not None and all(container.name != name for container in pod.containers):
+        # a debug container may still have the NUMA nodes of a pod-level allocation that is gone
+        is_short = any((uid, container.name) in options.overflows for container in pod.containers)
     if is_short or owner in options.overflows:
         return nodes | (options.nodes or node_mask(memory.machine))
     return nodes
@@ -389,7 +399,7 @@ def _adjusted_container_quota(
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
     if own:
         return find_container_quota(pod, container)
-    if is_pod_quota_disabled(cpu_state, pod, options):
+    if _is_pod_quota_disabled(cpu_state, pod, options):
         exclusive = list_exclusive_containers(cpu_state, pod)
         lowered = options.lowered_limits.get(pod.uid, {})
         return quota_for_limit(shared_limit_millis(pod, exclusive, container, lowered))

@@ -28,38 +28,35 @@ class QuotaRange:
     wanted_us: int  # for a cgroup that has none of them
     lowest_us: int
     highest_us: int
+    # The pod's new quota. If its cgroup has none now, the kubelet writes this first, or pinfold does. cgroup v1 rejects that
+    # while a container has more.
+    pod_us: int = _ANY_QUOTA_US
 
-    def correct(self, found_us: int | None) -> int | None:
-        """Return the quota to write, or None to keep the one that was found."""
-        return None if found_us is None or self.lowest_us <= found_us <= self.highest_us else self.wanted_us
+    def allows(self, found_us: int | None, *, is_pod_quota_kept: bool = True) -> bool:
+        """Return whether a cgroup may keep this quota. None is a cgroup without the cpu controller."""
+        if found_us is None:
+            return True
+        return self.lowest_us <= found_us <= self.highest_us and (is_pod_quota_kept or found_us <= self.pod_us)
 
 
-def find_quota_range(
-    key: PodCgroup | ContainerCgroup, reported: PodRecord, *, is_last_write: bool, has_pod_quota: bool
-) -> QuotaRange | None:
+def find_quota_range(key: PodCgroup | ContainerCgroup, reported: PodRecord, *, is_released: bool) -> QuotaRange | None:
     """Return the finite quotas that the pod's sizes allow; None if a size has no limit.
 
     reported: the pod as its source has last reported it.
-    is_last_write: pinfold may not see the end of the resize. The larger quota is then safe, also if the resize is reverted.
-    has_pod_quota: False if pinfold has removed the quota of the pod's cgroup.
+    is_released: whether the node is. As for a force-deleted pod, pinfold may then never see the end of a resize.
     """
     allocated_us = find_kubelet_quota(key, reported.pod) or NO_LIMIT
     actual_us = find_kubelet_quota(key, reported.resize.actual or reported.pod) or NO_LIMIT
     if NO_LIMIT in (allocated_us, actual_us):
         return None
     larger_us = max(allocated_us, actual_us)
-    is_pending = (
-        reported.resize.state is ResizeState.PENDING
-    )  # the kubelet may be applying a size that is not reported yet
-    if is_last_write:
-        return QuotaRange(larger_us, larger_us, _ANY_QUOTA_US if is_pending else larger_us)
-    if is_pending:
+    may_have_newer_size = reported.resize.state is ResizeState.PENDING or reported.is_force_deleted
+    if is_released or reported.is_force_deleted:  # the larger quota is safe however the resize ends
+        return QuotaRange(larger_us, larger_us, _ANY_QUOTA_US if may_have_newer_size else larger_us)
+    if may_have_newer_size:
         return QuotaRange(allocated_us, MIN_QUOTA_US, _ANY_QUOTA_US)
-    # Without a quota on the pod, the kubelet writes the pod's new quota first. cgroup v1 rejects that while a container has more.
-    pod_us = find_kubelet_quota(PodCgroup(key.pod), reported.pod) or NO_LIMIT
-    if not has_pod_quota and allocated_us <= pod_us < larger_us:
-        return QuotaRange(allocated_us, allocated_us, pod_us)
-    return QuotaRange(allocated_us, allocated_us, larger_us)
+    pod_millis = compute_pod_request_and_limits(reported.pod).cpu_limit_millis
+    return QuotaRange(allocated_us, allocated_us, larger_us, quota_of(pod_millis) if pod_millis else _ANY_QUOTA_US)
 
 
 def find_kubelet_quota(key: PodCgroup | ContainerCgroup, pod: Pod) -> int | None:

@@ -6,16 +6,17 @@ update of the container, such as a resize. Only another update replaces them.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from fractions import Fraction
 
 from agent.model.cpuset import CPUSet, NodeMask
-from agent.model.pod import Pod
+from agent.model.pod import CPU, Pod
+from agent.model.quantity import Quantity
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.kubelet_quotas import find_kubelet_quota
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
-from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings
+from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
 from agent.policy.pods.cpu_limits import pod_limit_millis
 
 
@@ -135,16 +136,15 @@ def decide_released_settings(
     nodes: the NUMA nodes with memory.
     """
     containers = {key: seen for key, seen in observed.items() if isinstance(key, ContainerCgroup)}
-    growth_us: Counter[str] = Counter()  # by how much each pod's containers exceed their allocated limits, if known
+    in_specs: dict[str, dict[str, int]] = {}  # by pod UID and container
     for key in containers:
-        saved_us, spec_us = saved.allocated_quota_of(key), spec_quotas.get(key.instance, NO_LIMIT)
-        if NO_LIMIT not in (saved_us, spec_us) and not key.inner:
-            growth_us[key.pod] += spec_us - saved_us
+        if (spec_us := spec_quotas.get(key.instance, NO_LIMIT)) != NO_LIMIT:
+            in_specs.setdefault(key.pod, {})[key.container] = spec_us
 
     settings: dict[CgroupKey, Settings] = {}
     for pod, seen in observed.items():
         if isinstance(pod, PodCgroup):
-            settings[pod] = Settings(quota_us=_decide_pod_quota(saved, pod, seen, growth_us.get(pod.pod)))
+            settings[pod] = Settings(quota_us=_decide_pod_quota(saved, pod, seen, in_specs.get(pod.pod, {})))
     for key, seen in containers.items():
         quota_us = _decide_container_quota(saved, key, seen, spec_quotas.get(key.instance, NO_LIMIT))
         pod_us = settings.get(PodCgroup(key.pod), Settings()).quota_us or NO_LIMIT
@@ -155,16 +155,23 @@ def decide_released_settings(
     return settings
 
 
-def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, growth_us: int | None) -> int | None:
+def _decide_pod_quota(saved: SavedRelease, key: PodCgroup, seen: Observed, in_specs: Mapping[str, int]) -> int | None:
+    """Return a pod's quota, or None to leave it. `in_specs` has the known quotas of its containers, by name."""
     saved_us = saved.quota_of(key)
     if saved_us is None:
         return None
-    allocated_us = saved.allocated_quota_of(key)
-    if seen.quota_us not in (NO_LIMIT, allocated_us):  # it is the kubelet's
+    if seen.quota_us not in (NO_LIMIT, saved.allocated_quota_of(key)):  # it is the kubelet's
         return seen.quota_us
-    if saved_us == NO_LIMIT or growth_us is None or pod_limit_millis(saved.pods[key.pod]):
+    pod = saved.pods[key.pod]
+    if saved_us == NO_LIMIT or not in_specs or pod_limit_millis(pod):
         return saved_us
-    return allocated_us + max(growth_us, 0)  # an init container can keep the limit from falling
+    containers = []
+    for container in pod.containers:
+        limits = dict(container.resources.limits)
+        if container.name in in_specs:
+            limits[CPU] = Quantity.of(Fraction(in_specs[container.name], CFS_PERIOD_US))
+        containers.append(replace(container, resources=replace(container.resources, limits=limits)))
+    return find_kubelet_quota(key, replace(pod, containers=tuple(containers)))
 
 
 def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Observed, spec_us: int) -> int | None:
@@ -179,7 +186,13 @@ def _decide_container_quota(saved: SavedRelease, key: ContainerCgroup, seen: Obs
     if not key.container:
         # Only the runtime knows which container this is, so it gets the highest limit that it can have.
         limits = [saved.quota_of(ContainerCgroup(key.pod, name)) or NO_LIMIT for name in sharers]
-        return max(current_us, *limits) if limits and current_us not in limits else None
+        if current_us in limits:
+            limits = []
+        for container in saved.pods[key.pod].containers if key.pod in saved.pods else ():
+            named = ContainerCgroup(key.pod, container.name)
+            if current_us == saved.allocated_quota_of(named):
+                limits.append(saved.quota_of(named) or NO_LIMIT)
+        return max(limits) if max(limits, default=0) > current_us else None
     if saved_us is None:
         return None
     if spec_us == NO_LIMIT and (key.container in sharers or current_us == allocated_us):

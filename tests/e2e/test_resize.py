@@ -70,6 +70,14 @@ def test_resize_without_the_agent_does_not_return_a_container_to_its_first_cpu(c
         assert cluster.affinity(cluster.pid("next")) == taken
 
 
+def test_container_beside_an_init_container_of_its_size_can_use_that_cpu_after_a_resize(cluster, neighbour):
+    cluster.start(pod("app", ONE_CPU, initContainers=[container("setup", ONE_CPU, "true")]))
+    pinned = assert_pinned(cluster.first_cpus("app"))
+    resize(cluster, "1200m")
+    cluster.wait_for_affinity(cluster.pid("app"), cluster.cpus)
+    assert cluster.affinity(neighbour) == cluster.cpus - pinned
+
+
 class TestOtherSettings:
     """Each test upgrades from the settings of the previous one, which saves a rollout."""
 

@@ -65,6 +65,9 @@ class Cgroupfs:
     def let_time_pass(self) -> None:
         """No update has a time."""
 
+    def accepts_quota(self, group: PurePosixPath, millis: int) -> bool:
+        return self.kernel.accepts_quota(self.kernel.root / group, 100 * millis)
+
     def _write(self, group: PurePosixPath, properties: Properties) -> None:
         for name, text in properties.items():
             file = {CPUS: "cpuset.cpus", MEMS: "cpuset.mems", QUOTA: "cpu.max"}[name]
@@ -171,6 +174,10 @@ class Size:
     mib: int = 64
 
 
+POD = ""  # the key of the pod-level resources among a pod's sizes
+BLOCKED, REJECTED = "cannot decrease memory limits", "failed to write the CFS quota: invalid argument"
+
+
 @dataclass(eq=False)
 class KubeletPod:
     """The containers start in the order of `allocated`. One named "init" ends before the next starts."""
@@ -178,55 +185,90 @@ class KubeletPod:
     uid: str
     qos: QOSClass
     allocated: dict[str, Size]
-    pod_millis: int = 0  # pod-level resources
+    pod_millis: int = 0  # the first size of its pod-level resources
+    name: str = ""  # by default, the UID
+    requested: dict[str, Size] = field(default_factory=dict)  # the changes of the spec that are not admitted
+    verdict: str = ""  # on those: "Deferred" or "Infeasible"; "" until the kubelet has decided
+    generation: int = 1
     actual: dict[str, Size] = field(init=False)  # differs from `allocated` during a resize
+    is_blocked: bool = False  # the allocated memory is below the usage
+    error: str = ""  # of the last attempt to apply the allocated sizes
     ids: dict[str, str] = field(default_factory=dict)  # of the containers that the runtime has created
     running: set[str] = field(default_factory=set)
     finished: dict[str, str] = field(default_factory=dict)  # the ID of the init container, once it has ended
     has_sandbox: bool = False
+    is_deleted: bool = False  # by force, so that it still runs
 
     def __post_init__(self) -> None:
+        if self.pod_millis:
+            self.allocated.setdefault(POD, Size(self.pod_millis, 256))
         self.actual = dict(self.allocated)
 
     @property
-    def next_container(self) -> str | None:
-        return next((name for name in self.allocated if name not in self.running and name not in self.finished), None)
+    def containers(self) -> list[str]:
+        return [name for name in self.allocated if name != POD]
 
-    def limit_millis(self, name: str | None = None) -> int:
-        """Return the CPU limit that the kubelet has applied to a container or to the pod; 0 if there is none."""
-        if self.qos is not QOSClass.GUARANTEED:
-            return 0
-        millis = {each: size.millis for each, size in self.actual.items()}
-        if name is not None:
-            return millis.get(name) or self.pod_millis
+    @property
+    def next_container(self) -> str | None:
+        return next((name for name in self.containers if name not in self.running and name not in self.finished), None)
+
+    def request_millis(self, sizes: Mapping[str, Size]) -> int:
+        """Return the CPU request that the scheduler counts for these sizes."""
+        millis = {name: size.millis for name, size in sizes.items()}
         init = millis.pop("init", 0)
-        return self.pod_millis or max(init, sum(millis.values()))
+        return millis.get(POD) or max(init, sum(millis.values()))
+
+    def limit_millis(self, name: str | None = None, sizes: Mapping[str, Size] | None = None) -> int:
+        """Return the CPU limit of a container or of the pod, by default the applied one; 0 if there is none."""
+        sizes = sizes or self.actual
+        if self.qos is not QOSClass.GUARANTEED or name == "debug":
+            return 0
+        if name is None:
+            return self.request_millis(sizes)
+        return sizes[name].millis or sizes.get(POD, Size(0)).millis
 
     def encode(self) -> dict:
         """Return the pod as the API server sends it."""
-
-        def encode_size(size):
-            amounts = {"cpu": f"{size.millis}m", "memory": f"{size.mib}Mi"}
-            keys = ("requests", "limits") if self.qos is QOSClass.GUARANTEED else ("requests",)
-            return dict.fromkeys(keys, amounts) if size.millis else {}
-
-        listed = servers.pod(self.uid, uid=self.uid)
+        listed = servers.pod(self.name or self.uid, uid=self.uid)
+        listed["metadata"]["generation"] = self.generation
         spec = listed["spec"] = {"nodeName": "n1"}
-        status = listed["status"] = {"phase": "Running" if self.running - {"init"} else "Pending"}
-        if self.pod_millis:
-            spec["resources"] = encode_size(Size(self.pod_millis, 256))
-        for name, size in self.allocated.items():
-            key = "initContainers" if name == "init" else "containers"
-            spec.setdefault(key, []).append({"name": name, "resources": encode_size(size)})
+        for name, size in (self.allocated | self.requested).items():
+            if name == POD:
+                spec["resources"] = self._encode_size(size)
+            else:
+                key = "initContainers" if name == "init" else "containers"
+                spec.setdefault(key, []).append({"name": name, "resources": self._encode_size(size)})
+        listed["status"] = self._encode_status()
+        return listed
+
+    def _encode_size(self, size: Size) -> dict:
+        amounts = {"cpu": f"{size.millis}m", "memory": f"{size.mib}Mi"}
+        keys = ("requests", "limits") if self.qos is QOSClass.GUARANTEED else ("requests",)
+        return dict.fromkeys(keys, amounts) if size.millis else {}
+
+    def _encode_status(self) -> dict:
+        def encode_sizes(name):
+            allocated = self._encode_size(self.allocated[name]).get("requests", {})
+            return {"allocatedResources": allocated, "resources": self._encode_size(self.actual[name])}
+
+        status = {"phase": "Running" if self.running - {"init"} else "Pending", "qosClass": self.qos.value}
+        status["observedGeneration"] = self.generation - bool(self.requested and not self.verdict)
+        conditions = status["conditions"] = []
+        if self.verdict:
+            conditions.append({"type": "PodResizePending", "status": "True", "reason": self.verdict})
+        if self.actual != self.allocated:
+            error = {"reason": "Error", "message": self.error} if self.error else {}
+            conditions.append({"type": "PodResizeInProgress", "status": "True", **error})
+        if POD in self.allocated and self.has_sandbox:
+            status |= encode_sizes(POD)
         for name, instance in (self.finished | {name: self.ids[name] for name in sorted(self.running)}).items():
             state = {"terminated": {"exitCode": 0}} if name in self.finished else {"running": {}}
             entry = {"name": name, "containerID": f"containerd://{instance}", "state": state}
             if name in self.allocated:
-                entry["allocatedResources"] = encode_size(self.allocated[name]).get("requests", {})
-                entry["resources"] = encode_size(self.actual[name])
+                entry |= encode_sizes(name)
             kinds = {"init": "initContainerStatuses", "debug": "ephemeralContainerStatuses"}
             status.setdefault(kinds.get(name, "containerStatuses"), []).append(entry)
-        return listed
+        return status
 
 
 class RememberingNode:
@@ -260,7 +302,10 @@ class RememberingNode:
         """A watch has nothing to fetch."""
 
     def report(self, pod: KubeletPod) -> None:
-        self._cache.put(pod.encode())
+        self.deliver(pod.encode())
+
+    def deliver(self, encoded: dict) -> None:
+        self._cache.put(encoded)
         self.on_report()
 
     # --- the kernel ---
@@ -321,21 +366,39 @@ class RememberingNode:
             self.manager.remove(self.cgroup(pod))
             self._send(Event.REMOVE_POD_SANDBOX, pod)
         del self.pods[pod.uid]
+        self.delete_by_force(pod)
+
+    def delete_by_force(self, pod: KubeletPod) -> None:
+        pod.is_deleted = True
         self._cache.mark_deleted(pod.uid)
         self.on_report()
 
-    def actuate_resize(self, pod: KubeletPod) -> None:
-        """Apply the allocated sizes. The pod's cgroup grows before its containers, and shrinks after them."""
-        before = pod.limit_millis()
-        changed = [name for name in pod.allocated if pod.allocated[name] != pod.actual[name]]
+    def actuate_resize(self, pod: KubeletPod, pause: Callable[[], None] = lambda: None) -> None:
+        """Try to apply the allocated sizes, and set `pod.error`. `pause` is called between the writes.
+
+        The pod's cgroup grows before its containers, and shrinks after them. A removed quota counts as the lowest.
+        """
+        pod.error = BLOCKED if pod.is_blocked else ""
+        if pod.error or pod.actual == pod.allocated:
+            return
+        limits = {name: pod.limit_millis(name, pod.allocated) for name in (*pod.containers, None)}
+        changed = [name for name in pod.containers if pod.allocated[name] != pod.actual[name]]
+        changed += [name for name in pod.containers if limits[name] != pod.limit_millis(name) and name not in changed]
+        changed.sort(key=lambda name: limits[name] > pod.limit_millis(name))
+        is_growing = 100 * limits[None] > self.read_quota_us(pod, None)
+        for name in [None, *changed] if is_growing else [*changed, None]:
+            if name is not None and name not in pod.running:
+                continue
+            if not self.manager.accepts_quota(self.cgroup(pod, name), limits[name]):
+                pod.error = REJECTED
+                return
+            if name is None:
+                self.manager.update(self.cgroup(pod), {QUOTA: _format_quota(limits[None])})
+            else:
+                pod.actual[name] = pod.allocated[name]
+                self.update(pod, name, cpu_quota=100 * limits[name])
+            pause()
         pod.actual = dict(pod.allocated)
-        quota = {QUOTA: _format_quota(pod.limit_millis())}
-        if pod.limit_millis() >= before:
-            self.manager.update(self.cgroup(pod), quota)
-        for name in changed:
-            self.update(pod, name, cpu_quota=100 * pod.limit_millis(name))
-        if pod.limit_millis() < before:
-            self.manager.update(self.cgroup(pod), quota)
 
     def update(self, pod: KubeletPod, name: str, **resources) -> None:
         self.runtime.specs[pod.ids[name]].MergeFrom(cri.LinuxContainerResources(**resources))

@@ -69,7 +69,8 @@ class SteppedAgent:
         enforcement.progress.wait_for = self._wait_for
         rules = ConfiguredRules(config, lambda: config)
         self.manager = self._stack.enter_context(started(Path(config.state.directory), rules.rules, disk))
-        checks, counters = HealthChecks(), Counters()
+        checks = HealthChecks()
+        counters = self.counters = Counters()
         sources = PodSources([node], checks)
         host = HostIsolation(build_isolator(config), frozenset)
         self.gate = build_start_gate(config, self.manager, counters, self.inbox, sources, enforcement, host)

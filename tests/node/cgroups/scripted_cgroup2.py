@@ -32,6 +32,7 @@ class ScriptedV2:
     online, possible: the CPUs.
     nodes: the memory nodes.
     linux: the version whose cpuset rules apply. Before 5.17, children block their parent. Since 7.0, a set in use can be cleared.
+    has_v1_quota_rule: as on cgroup v1, a quota cannot be above its parent's or below a child's.
     fail: a (file name, errno) pair that makes the next write to such a file fail.
     """
 
@@ -41,6 +42,7 @@ class ScriptedV2:
         self._possible = CPUSet.parse(possible)
         self._nodes = CPUSet.parse(nodes)
         self.linux = (6, 1)
+        self.has_v1_quota_rule = False
         self.fail: dict[str, int] = {}
         self.read_only: Path | None = None  # the root of the writer's cgroup namespace, with nsdelegate
         self.alive: set[int] = set()
@@ -82,6 +84,8 @@ class ScriptedV2:
                 self._put(path, value)
             case "cpu.max":
                 self._check_quota(value)
+                if not value.startswith("max") and not self.accepts_quota(path.parent, int(value.split()[0])):
+                    raise _os_error(errno.EINVAL)
                 self._put(path, value)
             case "cpu.weight":
                 if not 1 <= int(value) <= 10_000:
@@ -167,6 +171,17 @@ class ScriptedV2:
         quota, period = value.split()
         if (quota != "max" and int(quota) < 1000) or not 1000 <= int(period) <= 1_000_000:
             raise _os_error(errno.EINVAL)
+
+    def accepts_quota(self, group: Path, quota_us: int) -> bool:
+        """Return whether the quotas above and below a cgroup allow this one. 0 is no quota."""
+
+        def read_quotas(files):
+            return [int(quota) for file in files if (quota := self.read(file).split()[0]) != "max"]
+
+        if not (self.has_v1_quota_rule and quota_us):
+            return True
+        above, below = read_quotas(group.parent.glob("cpu.max")), read_quotas(group.glob("*/cpu.max"))
+        return max(below, default=0) <= quota_us <= min(above, default=quota_us)
 
     def _enable(self, path: Path, value: str) -> None:
         wanted = {word.removeprefix("+") for word in value.split()}

@@ -78,6 +78,14 @@ def test_container_beside_an_init_container_of_its_size_can_use_that_cpu_after_a
     assert cluster.affinity(neighbour) == cluster.cpus - pinned
 
 
+def test_pod_that_lacks_a_cpu_returns_to_its_size_while_the_agent_is_down(cluster):
+    cluster.start(pod("app", ONE_CPU))
+    resize(cluster, str(len(cluster.cpus)))  # one of them is reserved
+    cluster.wait_for_affinity(cluster.pid("app"), cluster.cpus)
+    with cluster.agent_down():
+        resize(cluster, "1")
+
+
 class TestOtherSettings:
     """Each test upgrades from the settings of the previous one, which saves a rollout."""
 

@@ -103,11 +103,10 @@ class History(JudgedNode):
             self.written_pod = next((pod for pod in self.node.pods.values() if f"pod{pod.uid}" in subject), None)
             self.run_event(self.list_kubelet_events() + self.list_faults(self.toggle_nri))
             self.written_pod = None
-            self.kill_by_chance(0 if self.is_healthy else 0.02, subject)
+            self.kill_by_chance(0 if self.is_healthy else 0.02)
 
-    def kill_by_chance(self, chance, subject):
+    def kill_by_chance(self, chance):
         self.agent.is_killed = self.draw.random() < chance
-        self.needs_resync |= self.agent.is_killed and subject.endswith("/cpu.max")
 
     # --- the agent ---
 
@@ -123,7 +122,7 @@ class History(JudgedNode):
             with self.uninterrupted():
                 self.agent.stop()
         else:
-            self.agent.before_write = lambda subject: self.kill_by_chance(0.4, subject)
+            self.agent.before_write = lambda subject: self.kill_by_chance(0.4)
             with suppress(Killed):
                 self.agent.drain()
         self.agent.close()

@@ -364,7 +364,7 @@ def test_debug_container_of_a_force_deleted_pod_gets_all_numa_nodes(start_node):
     assert here.node.read_effective(db, "debug", "mems") == ALL_NODES
 
 
-# --- the three cases in which the generated histories allow a resync ---
+# --- the cases in which the generated histories allow a resync ---
 
 
 @long

@@ -53,10 +53,12 @@ def find_quota_range(key: PodCgroup | ContainerCgroup, reported: PodRecord, *, i
     may_have_newer_size = reported.resize.state is ResizeState.PENDING or reported.is_force_deleted
     if is_released or reported.is_force_deleted:  # the larger quota is safe however the resize ends
         return QuotaRange(larger_us, larger_us, _ANY_QUOTA_US if may_have_newer_size else larger_us)
+    # The kubelet's update of a container's memory repeats its old quota, which cgroup v1 rejects if the pod has less.
+    wanted_us = larger_us if isinstance(key, PodCgroup) else allocated_us
     if may_have_newer_size:
-        return QuotaRange(allocated_us, MIN_QUOTA_US, _ANY_QUOTA_US)
+        return QuotaRange(wanted_us, MIN_QUOTA_US, _ANY_QUOTA_US)
     pod_millis = compute_pod_request_and_limits(reported.pod).cpu_limit_millis
-    return QuotaRange(allocated_us, allocated_us, larger_us, quota_of(pod_millis) if pod_millis else _ANY_QUOTA_US)
+    return QuotaRange(wanted_us, allocated_us, larger_us, quota_of(pod_millis) if pod_millis else _ANY_QUOTA_US)
 
 
 def find_kubelet_quota(key: PodCgroup | ContainerCgroup, pod: Pod) -> int | None:

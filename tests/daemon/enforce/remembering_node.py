@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import sha256
 from pathlib import Path, PurePosixPath
 
@@ -376,29 +377,46 @@ class RememberingNode:
     def actuate_resize(self, pod: KubeletPod, pause: Callable[[], None] = lambda: None) -> None:
         """Try to apply the allocated sizes, and set `pod.error`. `pause` is called between the writes.
 
-        The pod's cgroup grows before its containers, and shrinks after them. A removed quota counts as the lowest.
+        Memory comes first, in updates that repeat the old quota. The pod's quota grows before its containers', and shrinks after
+        them. A removed quota counts as the lowest.
         """
+
+        def update_container(name: str, size: Size, limit_millis: int) -> bool:
+            if not self.manager.accepts_quota(self.cgroup(pod, name), limit_millis):
+                return False
+            pod.actual[name] = size
+            self.update(pod, name, cpu_quota=100 * limit_millis)
+            pause()
+            return True
+
+        def update_pod() -> bool:
+            if not self.manager.accepts_quota(self.cgroup(pod), limits[None]):
+                return False
+            self.manager.update(self.cgroup(pod), {QUOTA: _format_quota(limits[None])})
+            pause()
+            return True
+
         pod.error = BLOCKED if pod.is_blocked else ""
         if pod.error or pod.actual == pod.allocated:
             return
         limits = {name: pod.limit_millis(name, pod.allocated) for name in (*pod.containers, None)}
-        changed = [name for name in pod.containers if pod.allocated[name] != pod.actual[name]]
-        changed += [name for name in pod.containers if limits[name] != pod.limit_millis(name) and name not in changed]
-        changed.sort(key=lambda name: limits[name] > pod.limit_millis(name))
+        running = [name for name in pod.containers if name in pod.running]
+        steps = []
+        for name in running:
+            if (mib := pod.allocated[name].mib) != pod.actual[name].mib:
+                steps.append(
+                    partial(update_container, name, replace(pod.actual[name], mib=mib), pod.limit_millis(name))
+                )
+        of_cpu = []
+        for name in sorted(running, key=lambda name: limits[name] > pod.limit_millis(name)):
+            if pod.allocated[name].millis != pod.actual[name].millis or limits[name] != pod.limit_millis(name):
+                of_cpu.append(partial(update_container, name, pod.allocated[name], limits[name]))
         is_growing = 100 * limits[None] > self.read_quota_us(pod, None)
-        for name in [None, *changed] if is_growing else [*changed, None]:
-            if name is not None and name not in pod.running:
-                continue
-            if not self.manager.accepts_quota(self.cgroup(pod, name), limits[name]):
-                pod.error = REJECTED
-                return
-            if name is None:
-                self.manager.update(self.cgroup(pod), {QUOTA: _format_quota(limits[None])})
-            else:
-                pod.actual[name] = pod.allocated[name]
-                self.update(pod, name, cpu_quota=100 * limits[name])
-            pause()
-        pod.actual = dict(pod.allocated)
+        steps += [update_pod, *of_cpu] if is_growing else [*of_cpu, update_pod]
+        if all(step() for step in steps):
+            pod.actual = dict(pod.allocated)
+        else:
+            pod.error = REJECTED
 
     def update(self, pod: KubeletPod, name: str, **resources) -> None:
         self.runtime.specs[pod.ids[name]].MergeFrom(cri.LinuxContainerResources(**resources))

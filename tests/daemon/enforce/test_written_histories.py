@@ -213,6 +213,18 @@ def test_decrease_that_the_removed_pod_quota_fails_succeeds_at_the_second_attemp
     assert db.error == ""
 
 
+@long
+def test_pod_that_loses_its_cpus_gets_a_quota_with_which_the_kubelet_can_change_its_memory(start_node):
+    here = start_node(is_v1=True)
+    db = here.run_pod("db", app=1000)
+    admit(here, db, app=Size(700, 96))
+    here.catch_up()
+    here.apply_resize(db)  # the update for memory repeats the old quota
+    assert db.error == ""
+    here.catch_up()
+    assert read_quotas(here, db) == [70_000, 70_000]
+
+
 # --- cpusets ---
 
 

@@ -93,7 +93,7 @@ class UnitWriter:
             return Observed(effective=self.observe(group.parent).effective)
         # In a resize, systemd applies the cpuset that it has loaded. That can happen to be the one that is desired now.
         stored = self._stored.get(group)
-        if stored is None or stored.cpus in (None, seen.cpus):
+        if stored is None or stored.cpus in (None, seen.cpus) or (stored.inherits and seen.has_cpus_of(stored)):
             return seen
         is_locked = not seen.cpus and self._hierarchy.children_block_parents()  # the kernel has rejected the stored one
         return replace(seen, has_other_stored_cpus=not is_locked)

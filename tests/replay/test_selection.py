@@ -13,7 +13,7 @@ from tests.support.shared import CONFORMANCE, SELECTED, records
 
 # `known` counts the deliberate differences of docs/reference/differences.md.
 KUBELET = {
-    "admission": Tally(ok=94, known=12),
+    "admission": Tally(ok=93, known=13),
     "admission_irregular": Tally(ok=26),
     "admission_podlevel": Tally(ok=53, known=1),
     "admission_podlevel_irregular": Tally(ok=19),

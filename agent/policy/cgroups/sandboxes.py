@@ -62,5 +62,5 @@ def compute_released_spec_settings(key: ContainerCgroup, state: State, options: 
     assert options.nodes is not None
     record = state.pods.get(key.pod)
     pods = {key.pod: record.pod} if record is not None else {}
-    options = replace(options, resizing={key.pod: record} if record is not None else {})
-    return released(state.grants, pods, options, options.online, options.nodes).of(key).settings_with_quota
+    with_resize = replace(options, resizing={key.pod: record} if record is not None else {})
+    return released(state.grants, pods, with_resize, options.online, options.nodes).of(key).settings_with_quota

@@ -401,16 +401,13 @@ class RememberingNode:
             return
         limits = {name: pod.limit_millis(name, pod.allocated) for name in (*pod.containers, None)}
         running = [name for name in pod.containers if name in pod.running]
-        steps = []
-        for name in running:
-            if (mib := pod.allocated[name].mib) != pod.actual[name].mib:
-                steps.append(
-                    partial(update_container, name, replace(pod.actual[name], mib=mib), pod.limit_millis(name))
-                )
-        of_cpu = []
+        steps, of_cpu = [], []
         for name in sorted(running, key=lambda name: limits[name] > pod.limit_millis(name)):
-            if pod.allocated[name].millis != pod.actual[name].millis or limits[name] != pod.limit_millis(name):
-                of_cpu.append(partial(update_container, name, pod.allocated[name], limits[name]))
+            old, new = pod.actual[name], pod.allocated[name]
+            if new.mib != old.mib:
+                steps.append(partial(update_container, name, Size(old.millis, new.mib), pod.limit_millis(name)))
+            if new.millis != old.millis or limits[name] != pod.limit_millis(name):
+                of_cpu.append(partial(update_container, name, new, limits[name]))
         is_growing = 100 * limits[None] > self.read_quota_us(pod, None)
         steps += [update_pod, *of_cpu] if is_growing else [*of_cpu, update_pod]
         if all(step() for step in steps):

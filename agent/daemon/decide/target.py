@@ -45,9 +45,8 @@ class EnforcementTarget:
     tolerance_bytes: int = 0  # `state.memoryTolerance`
     stopped: frozenset[str] = frozenset()  # the UIDs of the terminating pods that have no running container
     overrides: Mapping[CgroupKey, Settings] = field(default_factory=dict)  # on top of the settings of a released node
-    unsaved: Mapping[str, PodRecord] = field(
-        default_factory=dict
-    )  # the pods whose reported sizes are not saved, by UID
+    # by UID: the pods whose reported sizes are not saved
+    unsaved: Mapping[str, PodRecord] = field(default_factory=dict)
 
     @cached_property
     def pods(self) -> Mapping[str, Pod]:

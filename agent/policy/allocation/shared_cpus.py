@@ -23,9 +23,7 @@ class SpecialCPUs:
     """The CPUs of a node that are not shared in the usual way."""
 
     reserved: CPUSet = field(default_factory=CPUSet)  # OpenShift's platform pods run there
-    isolated: CPUSet = field(
-        default_factory=CPUSet
-    )  # by `isolcpus=`; a shared container's threads could get stuck there
+    isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`; shared threads could get stuck there
 
     @classmethod
     def of(cls, managers: Managers) -> Self:

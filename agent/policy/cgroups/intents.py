@@ -46,6 +46,7 @@ from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, quota_of
 from agent.policy.eligibility import has_slice as has_slice
 from agent.policy.grants import holds
 from agent.policy.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
+from agent.policy.peak import list_init_containers
 from agent.policy.pods.cpu_limits import (
     has_claimed_cpu,
     kubelet_limit_millis,
@@ -320,14 +321,17 @@ def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions
     A pod with a pod-level allocation needs no quota, if its cpuset already holds it to its limit. In container scope,
     the pod's other containers could use up the quota, and throttle a container with exclusive CPUs.
 
-    The quota stays while a container lacks CPUs. Without it, the kubelet would write the pod's quota first in the resize back,
-    and cgroup v1 would reject that as below the container's.
+    The quota stays while a container lacks CPUs, and once a resize has left exclusive CPUs only to init containers. Without it,
+    the kubelet would write the pod's quota first in the next decrease, and cgroup v1 would reject that as below the container's.
     """
     if options.strict_pod_quota or not options.lift_quotas or _has_short_container(cpu_state, pod, options):
         return False
     if pod.uid in cpu_state.pod_entries:  # it can keep more CPUs than its limit after a resize
         return not 0 < pod_limit_millis(pod) < 1000 * len(cpu_state.pod_entries[pod.uid])
-    return needs_no_pod_quota(pod, list_exclusive_containers(cpu_state, pod))
+    exclusive = list_exclusive_containers(cpu_state, pod)
+    if pod.uid in options.unpinned and set(exclusive) <= set(list_init_containers(pod)):
+        return False
+    return needs_no_pod_quota(pod, exclusive)
 
 
 def list_sharers(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> list[str]:

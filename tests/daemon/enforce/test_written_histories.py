@@ -225,6 +225,15 @@ def test_pod_that_loses_its_cpus_gets_a_quota_with_which_the_kubelet_can_change_
     assert read_quotas(here, db) == [70_000, 70_000]
 
 
+@long
+def test_container_with_a_fraction_beside_an_exclusive_init_container_shrinks_at_the_first_attempt(start_node):
+    here = start_node(is_v1=True)
+    db = here.run_pod("db", init=12_000, app=12_000)
+    here.resize_pod(db, app=12_500)
+    here.resize_pod(db, app=11_500)
+    assert (db.error, read_quotas(here, db)) == ("", [1_150_000, 1_200_000])
+
+
 # --- cpusets ---
 
 

@@ -61,25 +61,36 @@ def may_gain_from_other_order(managers: Managers, pod: Pod, devices: DeviceHints
         return False
     if not usual.admitted:
         return usual.reason == TopologyAffinityError.reason
-    return any(count > 1 for count in _count_numa_nodes(managers, pod, usual))
+    return any((cpus | memory).bit_count() > 1 for cpus, memory in _list_numa_nodes(managers, pod, usual))
 
 
 def is_better_aligned(managers: Managers, pod: Pod, other: AdmissionResult, usual: AdmissionResult) -> bool:
-    """Return whether only `other` admits the pod, or it has the app containers and sidecars on fewer NUMA nodes."""
+    """Return whether only `other` admits the pod, or it has the app containers and sidecars on fewer NUMA nodes.
+
+    Fewer nodes are not worth a container whose memory is beside none of its CPUs.
+    """
     if not (other.admitted and usual.admitted):
         return other.admitted
-    return sum(_count_numa_nodes(managers, pod, other)) < sum(_count_numa_nodes(managers, pod, usual))
+
+    def count_nodes(result: AdmissionResult) -> int:
+        return sum((cpus | memory).bit_count() for cpus, memory in _list_numa_nodes(managers, pod, result))
+
+    def count_remote(result: AdmissionResult) -> int:
+        nodes = _list_numa_nodes(managers, pod, result)
+        return sum(bool(cpus and memory and not cpus & memory) for cpus, memory in nodes)
+
+    return count_nodes(other) < count_nodes(usual) and count_remote(other) <= count_remote(usual)
 
 
-def _count_numa_nodes(managers: Managers, pod: Pod, result: AdmissionResult) -> list[int]:
-    """Return the number of NUMA nodes on which each app container and sidecar has CPUs or memory."""
+def _list_numa_nodes(managers: Managers, pod: Pod, result: AdmissionResult) -> list[tuple[NodeMask, NodeMask]]:
+    """Return the NUMA nodes of the CPUs, and those of the memory, of each app container and sidecar."""
     cpus, memory = result.grants.cpu.entries.get(pod.uid, {}), result.grants.memory.entries.get(pod.uid, {})
-    counts = []
+    nodes = []
     for container in pod.containers:
         if container.kind is not ContainerKind.INIT:
-            nodes = numa_nodes_of(managers.machine.topology, cpus.get(container.name, CPUSet())) or 0
-            counts.append((nodes | nodes_of(memory.get(container.name, ()))).bit_count())
-    return counts
+            of_cpus = numa_nodes_of(managers.machine.topology, cpus.get(container.name, CPUSet())) or 0
+            nodes.append((of_cpus, nodes_of(memory.get(container.name, ()))))
+    return nodes
 
 
 def allocate_init_containers(draft: AdmissionDraft, requests: ExclusiveRequests) -> None:

@@ -13,11 +13,14 @@ from agent.model.cpuset import CPUSet, node_ids, union
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import ContainerKind
 from agent.model.podresources import PodDevices
-from agent.model.state import State, nodes_of
+from agent.model.state import CPUState, Grants, MemoryState, State, nodes_of
 from agent.policy.admission.pod import admit
+from agent.policy.allocation.init_containers import is_better_aligned
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, remove
+from agent.policy.memorymanager.static import blocks_on
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.peak import find_peak, sum_blocks
 from agent.policy.reconcile.decide import decide
@@ -206,3 +209,16 @@ def test_upgrade_moves_no_pod_that_the_kubelets_order_has_split():
     assert find_nodes(managers, before.grants, "p", "app") == (0, 1)
     after = decide(managers, capacity, before, seen, {}).state
     assert (after.grants, after.pods["p"].degraded) == (before.grants, None)
+
+
+def test_fewer_numa_nodes_are_not_worth_memory_beside_none_of_the_cpus():
+    managers, pod = boot("best-effort", 4, "Static"), named("p", init(*size(1)), guaranteed("2"))
+
+    def allocated(cpus, memory_nodes):
+        memory = MemoryState(entries={"p": {"app": blocks_on(memory_nodes, {"memory": 1})}})
+        grants = Grants(CPUState(entries={"p": {"app": CPUSet.parse(cpus)}}), memory)
+        return AdmissionResult(True, grants, exclusive_requests(pod, managers.gates))
+
+    wide = allocated("2,10", 0b1111)
+    assert is_better_aligned(managers, pod, allocated("2,10", 0b0001), wide)
+    assert not is_better_aligned(managers, pod, allocated("2,10", 0b0100), wide)

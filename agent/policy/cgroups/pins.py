@@ -94,7 +94,9 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed], pool_chang
         wanted = intents.of(key)
         if wanted.settings.cpus is None and intents.exclusive:
             starved.append(key)
-        planned += _plan_cgroup_writes(key, seen, wanted, _unchanged_cpus_of_parent_pod(key, observed, intents))
+        pod = observed.get(PodCgroup(key.pod)) if isinstance(key, ContainerCgroup) else None
+        unchanged_pod_cpus = _unchanged_cpus_of_parent_pod(key, observed, intents)
+        planned += _plan_cgroup_writes(key, seen, wanted, unchanged_pod_cpus, pod.quota_us if pod else None)
     return PinPlan(tuple(sorted(planned, key=_write_order_key)), intents.exclusive, tuple(sorted(starved, key=str)))
 
 
@@ -122,13 +124,15 @@ def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, O
     return observed[above].effective & (intents.of(above).settings.cpus or CPUSet())
 
 
-def _plan_cgroup_writes(key: CgroupKey, observed: Observed, desired: Intent, unchanged_pod_cpus: CPUSet) -> list[Pin]:
+def _plan_cgroup_writes(
+    key: CgroupKey, observed: Observed, desired: Intent, unchanged_pod_cpus: CPUSet, pod_quota_us: int | None
+) -> list[Pin]:
     """Return the writes that one cgroup needs, at most one per phase."""
     sets = dict(_plan_cpuset_writes(observed, desired, unchanged_pod_cpus))
     final = desired.settings.cpus
     if isinstance(key, PodCgroup) and final and observed.cpus and not observed.cpus & final:
         sets = {PinStep.BRIDGE: observed.cpus | final, PinStep.WIDEN: final}
-    tightened, rest = _diff_settings_except_cpus(observed, desired.settings)
+    tightened, rest = _diff_settings_except_cpus(observed, desired.settings, pod_quota_us)
     if not (sets or tightened or rest):
         return []
     held = observed.effective
@@ -177,15 +181,18 @@ def _plan_cpuset_writes(
     return steps or [(PinStep.GRANT if desired.own else PinStep.WIDEN, final)]
 
 
-def _diff_settings_except_cpus(observed: Observed, desired: Settings) -> tuple[Settings, Settings]:
+def _diff_settings_except_cpus(
+    observed: Observed, desired: Settings, pod_quota_us: int | None
+) -> tuple[Settings, Settings]:
     """Return the settings other than `cpuset.cpus` that must change, as (limit decreases, all other changes).
 
-    They are returned separately because limit decreases must be written first.
+    They are returned separately because limit decreases must be written first. A quota above the pod's present one
+    waits until the pod has grown.
     """
     quota = desired.quota_us if observed.quota_us not in (None, desired.quota_us) else None
     memory = desired.memory_bytes if observed.memory_bytes not in (None, desired.memory_bytes) else None
     less_cpu, less_memory = (
-        _is_limit_decrease(observed.quota_us, quota),
+        _is_limit_decrease(observed.quota_us, quota) and not _is_limit_decrease(quota, pod_quota_us),
         _is_limit_decrease(observed.memory_bytes, memory),
     )
     rest = Settings(

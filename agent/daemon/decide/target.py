@@ -64,11 +64,7 @@ class EnforcementTarget:
     @cached_property
     def resizing(self) -> Mapping[str, PodRecord]:
         """See `CgroupOptions`."""
-        saved = {
-            uid: record
-            for uid, record in self.state.pods.items()
-            if record.resize.state is not ResizeState.NONE or record.is_force_deleted
-        }
+        saved = {uid: record for uid, record in self.state.pods.items() if record.resize.state is not ResizeState.NONE}
         return {**saved, **self.unsaved}
 
     @cached_property

@@ -50,7 +50,7 @@ def find_quota_range(key: PodCgroup | ContainerCgroup, reported: PodRecord, *, i
     if NO_LIMIT in (allocated_us, actual_us):
         return None
     larger_us = max(allocated_us, actual_us)
-    may_have_newer_size = reported.resize.state is ResizeState.PENDING or reported.is_force_deleted
+    may_have_newer_size = reported.resize.state is ResizeState.PENDING
     if is_released or reported.is_force_deleted:  # the larger quota is safe however the resize ends
         return QuotaRange(larger_us, larger_us, _ANY_QUOTA_US if may_have_newer_size else larger_us)
     # The kubelet's update of a container's memory repeats its old quota, which cgroup v1 rejects if the pod has less.

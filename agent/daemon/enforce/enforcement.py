@@ -37,7 +37,7 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
-from agent.policy.cgroups.drift import Drift
+from agent.policy.cgroups.drift import INHERITED, Drift
 from agent.policy.cgroups.inheritance import detach_pinned_pods, let_inherit
 from agent.policy.cgroups.intents import AddedCPUs, Intent, Intents, LoweredLimits
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
@@ -387,11 +387,16 @@ class Enforcement:
             steady = SteadyPass(target, read.located, converged, verdicts)
         failures = faults | {limit.key: limit for limit in waiting_limits}
         actuation = self._read_resize_progress(target, resizing, failures)
-        drift = tuple(change for change in seen.drift if not is_extension_for_start(change, wanted))
+        drift = tuple(change for change in seen.drift if not self._is_own_write(change, wanted))
         result = EnforcementResult(
             applied.written, drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
         return result, verdicts, steady
+
+    def _is_own_write(self, change: Drift, wanted: Intents) -> bool:
+        """Besides the gate, systemd can write for pinfold: it applies a rejected cpuset once a pod is no longer locked."""
+        was_locked = change.key in self._locked and change.written == INHERITED
+        return was_locked or is_extension_for_start(change, wanted)
 
     def _adjust_intents(
         self,

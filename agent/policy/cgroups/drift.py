@@ -14,6 +14,7 @@ from agent.policy.cgroups.settings import NO_LIMIT as NO_LIMIT  # a released nam
 from agent.policy.cgroups.settings import Observed, Settings, shares_differ
 
 KUBELET = "kubelet"  # the writer of a change that belongs to a resize; see `agent.policy.cgroups.resize_writes`
+INHERITED = "inherited"  # the written CPUs of a cgroup that follows its parent
 Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, with their time; None if the write failed
 
 
@@ -62,7 +63,7 @@ def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Ob
 def _detect_cgroup_drift(key: CgroupKey, written: Settings, observed: Observed) -> list[Drift]:
     found: list[Drift] = []
     if written.inherits and not observed.has_cpus_of(written):
-        found.append(Drift(key, "cpus", "inherited", str(observed.cpus)))
+        found.append(Drift(key, "cpus", INHERITED, str(observed.cpus)))
     elif written.cpus is not None and not observed.has_cpus_of(written):
         shown = str(observed.effective) if observed.cpus else f"{observed.effective} (inherited)"
         cpusets = (written.cpus, observed.effective) if observed.cpus else None

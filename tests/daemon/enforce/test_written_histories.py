@@ -234,6 +234,31 @@ def test_container_with_a_fraction_beside_an_exclusive_init_container_shrinks_at
     assert (db.error, read_quotas(here, db)) == ("", [1_150_000, 1_200_000])
 
 
+@long
+def test_container_that_lacks_cpus_gets_its_quota_after_its_pod_has_grown(start_node):
+    here = start_node(is_v1=True)
+    db = here.run_pod("db", app=2000)
+    here.node.manager.update(here.node.cgroup(db), {"CPUQuota": "200%"})  # the last write of a resize of its memory
+    admit(here, db, app=20_000)
+    here.catch_up()
+    assert [here.node.read_quota_us(db, subject) for subject in ("app", None)] == [2_000_000, 2_000_000]
+
+
+@long
+def test_force_deleted_pod_loses_the_quota_of_an_increase_that_was_reverted(start_node):
+    here = start_node()
+    db = here.run_pod("db", app=2000)
+    here.resize_pod(db, app=500)
+    here.resize_pod(db, app=7500, is_blocked=True)
+    admit(here, db, app=500)
+    here.request_resize(db, app=700)
+    here.catch_up()
+    here.delete_pod(db, by_force=True)
+    here.bind_pod("next", {"app": 1000}, name="db")
+    here.catch_up()
+    assert read_quotas(here, db) == [50_000, 50_000]
+
+
 # --- cpusets ---
 
 
@@ -348,6 +373,23 @@ def test_container_with_all_cpus_that_begins_to_inherit_is_no_drift(start_node):
     here.catch_up()
     here.check_drift()
     assert str(here.node.read_effective(db, "app")) == "0,2-15"
+
+
+@long
+def test_cpuset_that_systemd_applies_once_a_pod_is_no_longer_locked_is_no_drift(start_node):
+    here = start_node(linux=OLDEST, runtime="cri-o", **STATIC_MEMORY)
+    db = here.bind_pod("db", {"init": 2000, "app": 1000})
+    here.catch_up()
+    here.advance_pod(db)
+    here.advance_pod(db)  # the NUMA node in the spec of the init container locks the pod's empty cpuset
+    here.catch_up()
+    here.advance_pod(db)
+    here.advance_pod(db)
+    here.agent.call("look")
+    here.advance_pod(db)
+    here.catch_up()
+    here.check_drift()
+    assert str(here.node.read_effective(db, "app")) == "1"
 
 
 @long

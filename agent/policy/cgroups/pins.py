@@ -27,7 +27,7 @@ from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, shares_d
 class PinStep(IntEnum):
     """The ordered phases of cgroup writes: shrink cpusets, add exclusive CPUs, widen cpusets."""
 
-    BRIDGE = 0  # a pod that keeps none of its CPUs has the old and the new ones while its containers move
+    BRIDGE = 0  # a pod has its old and its new CPUs, if a container cannot move within those that the pod keeps
     SHRINK = 1
     GRANT = 2
     WIDEN = 3
@@ -90,13 +90,20 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed], pool_chang
     """
     planned: list[Pin] = [] if pool_change is None else _plan_pool_change(pool_change)
     starved: list[CgroupKey] = []
+    bridged = {
+        PodCgroup(key.pod)
+        for key in observed
+        if isinstance(key, ContainerCgroup) and _needs_bridge(key, observed, intents)
+    }
     for key, seen in observed.items():
         wanted = intents.of(key)
         if wanted.settings.cpus is None and intents.exclusive:
             starved.append(key)
+        sets = dict(_plan_cpuset_writes(seen, wanted, _unchanged_cpus_of_parent_pod(key, observed, intents)))
+        if sets and key in bridged and seen.cpus and wanted.settings.cpus:
+            sets = {PinStep.BRIDGE: seen.cpus | wanted.settings.cpus, PinStep.WIDEN: wanted.settings.cpus}
         pod = observed.get(PodCgroup(key.pod)) if isinstance(key, ContainerCgroup) else None
-        unchanged_pod_cpus = _unchanged_cpus_of_parent_pod(key, observed, intents)
-        planned += _plan_cgroup_writes(key, seen, wanted, unchanged_pod_cpus, pod.quota_us if pod else None)
+        planned += _plan_cgroup_writes(key, seen, wanted, sets, pod.quota_us if pod else None)
     return PinPlan(tuple(sorted(planned, key=_write_order_key)), intents.exclusive, tuple(sorted(starved, key=str)))
 
 
@@ -124,14 +131,19 @@ def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, O
     return observed[above].effective & (intents.of(above).settings.cpus or CPUSet())
 
 
+def _needs_bridge(key: ContainerCgroup, observed: Mapping[CgroupKey, Observed], intents: Intents) -> bool:
+    """Return whether the first step of `_plan_cpuset_writes` would leave a container outside the CPUs that its pod keeps."""
+    wanted, cpus = intents.of(key), observed[key].effective
+    if wanted.settings.cpus is None or cpus & wanted.settings.cpus:
+        return False
+    first = cpus if wanted.own else wanted.settings.cpus
+    return not first & _unchanged_cpus_of_parent_pod(key, observed, intents)
+
+
 def _plan_cgroup_writes(
-    key: CgroupKey, observed: Observed, desired: Intent, unchanged_pod_cpus: CPUSet, pod_quota_us: int | None
+    key: CgroupKey, observed: Observed, desired: Intent, sets: Mapping[PinStep, CPUSet], pod_quota_us: int | None
 ) -> list[Pin]:
-    """Return the writes that one cgroup needs, at most one per phase."""
-    sets = dict(_plan_cpuset_writes(observed, desired, unchanged_pod_cpus))
-    final = desired.settings.cpus
-    if isinstance(key, PodCgroup) and final and observed.cpus and not observed.cpus & final:
-        sets = {PinStep.BRIDGE: observed.cpus | final, PinStep.WIDEN: final}
+    """Return the writes that one cgroup needs, at most one per phase. `sets` has its cpuset in each."""
     tightened, rest = _diff_settings_except_cpus(observed, desired.settings, pod_quota_us)
     if not (sets or tightened or rest):
         return []

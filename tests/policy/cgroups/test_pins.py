@@ -266,9 +266,10 @@ def _build_cgroup_tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
     [
         pytest.param("4-7", make_grants("0-3", {"next": "4-7"}), id="to the shared pool"),
         pytest.param("0-3", make_grants("0-3", {"u": "4-7"}, u_db="4-5", u_log="6-7"), id="to a pod-level allocation"),
+        pytest.param("0,4", make_grants("0-3", {"u": "4-7"}, u_db="4-5"), id="one container to the pod's new CPUs"),
     ],
 )
-def test_pod_that_keeps_none_of_its_cpus_moves_in_an_order_that_is_valid_for_cgroup_v1(before, after) -> None:
+def test_containers_leave_the_former_cpus_of_their_pod_in_an_order_that_is_valid_for_cgroup_v1(before, after) -> None:
     observed = observed_cgroups(u=before, u_db=before, u_log=before)
     parents = {key_of(name): key_of("u") for name in ("u_db", "u_log")}
     kernel = StrictKernel({key: seen.cpus for key, seen in observed.items()}, parents)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
@@ -88,6 +88,7 @@ class JudgedNode:
         self.pinned = {}  # the CPUs of the exclusive containers that must not move, by pod and name
         self.in_transit = defaultdict(deque)  # by pod: the versions that the source has yet to deliver
         self.delivered = {}  # by pod: the last version
+        self.drift = Counter()
         self.seconds = 0.0  # the clock by which the agent judges drift
 
     @contextmanager
@@ -346,12 +347,18 @@ class JudgedNode:
         self.expect(read_pods() == before, "a resync changes the CPUs of a pod", before, read_pods())
         self.check_all("after a resync")
 
-    def check_drift(self):
-        """Only the kubelet and the runtime have written the cgroups, so the agent must not count any drift."""
+    def count_new_drift(self):
+        """Return the drift that the agent has counted since the last call, by writer."""
         self.seconds += REPORT_SECONDS + 1
         self.agent.call("look")
         totals = {series.name: values for series, values in self.agent.counters.totals()}
-        drift = {labels[0]: count for labels, count in totals["pinfold_drift_repairs_total"].items() if count}
+        before = self.drift
+        self.drift = Counter({labels[0]: count for labels, count in totals["pinfold_drift_repairs_total"].items()})
+        return self.drift - before
+
+    def check_drift(self):
+        """Only the kubelet and the runtime have written the cgroups, so the agent must not count any drift."""
+        drift = self.count_new_drift()
         self.expect(not drift, "a healthy node counts drift", drift)
 
     # --- the ways out ---

@@ -55,6 +55,7 @@ class History(JudgedNode):
         self.is_agent_running = False
         self.written_pod = None  # whose cgroup the interrupted loop is about to write
         self.needs_resync = False  # `test_written_histories.py` has a case for each cause
+        self.has_unseen_resize = False  # and for this excuse for drift
         self.count = 0
 
     # --- the course of a history ---
@@ -220,8 +221,9 @@ class History(JudgedNode):
 
     def decide(self, pod):
         verdict = self.draw.choices(["", "Deferred", "Infeasible"], [8, 1, 1])[0]
-        if not verdict and self.node.gate is None and self.is_agent_running:
-            self.needs_resync |= self.read_saved_sizes(pod) == pod.allocated | pod.requested
+        if not verdict and self.is_agent_running and self.read_saved_sizes(pod) == pod.allocated | pod.requested:
+            self.has_unseen_resize = True  # it is reverted before the agent has seen it
+            self.needs_resync |= self.node.gate is None
         self.decide_resize(pod, verdict, is_blocked=self.draw.random() < 0.2)
 
     def apply(self, pod):
@@ -250,7 +252,10 @@ class History(JudgedNode):
                 self.agent.call("look")
                 self.needs_resync = False
             self.check_all()
-            if self.is_healthy:
+            if self.is_healthy and self.has_unseen_resize:
+                self.count_new_drift()
+                self.has_unseen_resize = False
+            elif self.is_healthy:
                 self.check_drift()
             elif self.draw.random() < 0.3:
                 self.daemon_reload()

@@ -427,7 +427,7 @@ def test_debug_container_of_a_force_deleted_pod_gets_all_numa_nodes(start_node):
     assert here.node.read_effective(db, "debug", "mems") == ALL_NODES
 
 
-# --- the cases in which the generated histories allow a resync ---
+# --- the cases in which the generated histories allow a resync, or drift ---
 
 
 @long
@@ -457,3 +457,17 @@ def test_resize_that_is_reverted_between_two_passes_without_nri_is_repaired_by_t
     here.catch_up()
     assert here.node.read_quota_us(db, "app") == 200_000
     assert read_quotas(here, db) == [NO_LIMIT, NO_LIMIT]
+
+
+@long
+def test_older_pool_that_an_unseen_resize_restores_is_repaired_and_counted_as_drift(start_node):
+    here = start_node()
+    web = here.run_pod("web", app=500)
+    here.run_pod("db", app=2000)  # systemd is not told yet that `web` has lost CPUs 1-2
+    here.agent.disconnect()
+    for millis in (700, 500):
+        admit(here, web, app=millis)
+        here.apply_resize(web)
+    here.deliver_all(web)
+    assert here.count_new_drift()["unknown"]
+    assert str(here.node.read_effective(web, "app")) == "0,3-15"

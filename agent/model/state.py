@@ -312,6 +312,11 @@ class PodRecord:
         return "" if self.degraded is None else self.degraded.reason
 
     @property
+    def has_never_started(self) -> bool:
+        """Whether the pod is unplaced, and none of its containers has run."""
+        return self.unplaced is not None and self.phase is PodPhase.ADMITTED
+
+    @property
     def may_have_lost_cpus(self) -> bool:
         """Whether a shared container may have had exclusive CPUs before, and so may still lack its CFS quota.
 

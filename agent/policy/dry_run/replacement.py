@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from agent.model.state import PodPhase, PodRecord
+from agent.model.state import PodRecord
 from agent.policy.differences import RESIZE_REASONS, Reason
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.reconcile.events import PodEvent
@@ -36,8 +36,7 @@ def is_too_large(rule: EvictionRule, trials: RemedyFinder, record: PodRecord) ->
 
     A pod that has never started loses nothing, and its replacement may have another size.
     """
-    has_never_started = record.unplaced is not None and record.phase is PodPhase.ADMITTED
-    return not (rule.needs_room or has_never_started or trials.fits_empty_node(record.pod.uid))
+    return not (rule.needs_room or record.has_never_started or trials.fits_empty_node(record.pod.uid))
 
 
 def describe_replacement_without_eviction(record: PodRecord) -> str:

@@ -183,8 +183,8 @@ def _keep_running_pods(plan: Plan, released: Sequence[PodRecord]) -> Plan:
     kept = {}
     for record in released:
         pod = record.pod
-        if record.unplaced is not None and record.phase is PodPhase.ADMITTED:
-            continue  # it has never started
+        if record.has_never_started:
+            continue
         names = [container.name for container in pod.containers]
         first = FirstGrant()
         if record.first.cpus or record.first.pod_cpus is not None or record.may_have_lost_cpus:

@@ -45,6 +45,7 @@ from agent.serve.connections import QUEUE_GRPC
 from agent.serve.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from agent.serve.http import HTTPAddressError, is_loopback
 from agent.serve.loop import ServingLoop
+from agent.serve.ports import bind_socket
 from agent.serve.routes import Request, bearer_token
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 from agent.serve.tls import GRPCCertificates
@@ -205,6 +206,8 @@ class QueueGRPCServer:
             await self._health.set(name, status)
 
     async def _start(self) -> None:
+        if self.port:  # gRPC does not say why it cannot listen
+            bind_socket(self.address, self.port).close()
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
         server = create_limited_server(BOUNDS, self._loop.budget, _CONNECTION_OPTIONS)
         server.add_generic_rpc_handlers((self._build_rpc_handlers(),))

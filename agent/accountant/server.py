@@ -65,7 +65,8 @@ from agent.serve.routes import (
     health_routes,
 )
 from agent.serve.series import Counters
-from agent.serve.sockets import SocketAccess, SocketRecreator
+from agent.serve.sockets import SocketAccess
+from agent.serve.supervisor import ServerSupervisor
 from agent.serve.tls import GRPCCertificates, ServerTLS
 
 _log = logging.getLogger("pinfold")
@@ -137,6 +138,7 @@ class QueueServer:
     forwarder: the forwarding client for `lease.forward`.
     local_node, find_local_pod, find_local_wait, get_evictions: the node, pods and evictions of the hosting agent.
     on_objects_changed: called when the object files or `object_problems` have changed.
+    waits_for_ports: run without a listener while its port is in use, and list that in `port_problems`.
 
     Entering the context raises AgentError if a component cannot be started.
     """
@@ -158,6 +160,7 @@ class QueueServer:
         get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
         node_page: str = "",
         on_objects_changed: Callable[[], None] = lambda: None,
+        waits_for_ports: bool = False,
     ) -> None:
         self._node_page = node_page
         self.health_checks = HealthChecks()
@@ -177,7 +180,9 @@ class QueueServer:
         self._find_local_wait = find_local_wait
         self._authorizer = Authorizer(config.auth, review_client)
         self._stack = ExitStack()
-        self._servers: list[HTTPServer | QueueGRPCServer] = []
+        self._supervisor = ServerSupervisor()
+        self._waits_for_ports = waits_for_ports
+        self.port_problems = self._supervisor.problems
         self._local_node = local_node
         self._get_evictions = get_evictions
         self._on_objects_changed = on_objects_changed
@@ -300,7 +305,7 @@ class QueueServer:
             tls=tls,
             open_paths=PROBES,
         )
-        self._start_server(self.webhook)
+        self._start_server(self.webhook, "queues.webhook.port")
 
     def _serve_api(
         self, loop: ServingLoop, config: QueuesAPISection, routes: Mapping[str, Route], api: QueueAPI
@@ -323,7 +328,7 @@ class QueueServer:
             ledger = convert_errors_to_responses(lambda _: Response(encode_handover(self._replica.export_ledger())))
             routes = {**routes, LEDGER_PATH: InlineRoute(ledger)}
         self.api = HTTPServer(loop, config.address, config.port, routes, limits, posts=posts, tls=tls, guard=guard)
-        self._start_server(self.api)
+        self._start_server(self.api, "queues.api.port")
 
     def _serve_grpc(self, config: QueuesGRPCSection, queries: QueueQueries, forward: Forward | None) -> None:
         if not config.socket and not config.port:
@@ -336,13 +341,12 @@ class QueueServer:
             self.health_checks.register_probe("grpc-certificate", lambda: HealthCheckResult(True, files.reload_error))
         authorizer = None if self._section.auth is None else self._authorizer
         self.grpc = QueueGRPCServer(self._loop, queries, access, config.address, config.port, tls, authorizer, forward)
-        self._start_server(self.grpc)
+        self._start_server(self.grpc, "queues.grpc.port")
         self._update_grpc_health()
 
-    def _start_server(self, server: HTTPServer | QueueGRPCServer) -> None:
-        server.start()
+    def _start_server(self, server: HTTPServer | QueueGRPCServer, port_key: str = "") -> None:
+        self._supervisor.start(server, port_key if self._waits_for_ports else "")
         self._stack.callback(server.stop)
-        self._servers.append(server)
 
     def apply_local_report(self, report: NodeReport) -> None:
         """Apply a full node report from the agent that embeds this accountant. That agent's node is never marked stale."""
@@ -350,7 +354,6 @@ class QueueServer:
         self.service.apply_node_report(report)
 
     def _run_poll_loop(self, poller: QueueObjectPoller) -> None:
-        sockets = SocketRecreator(self._servers)
         due = time.monotonic() + TICK_SECONDS
         period, polled = min(self._section.objectsPeriodSeconds, TICK_SECONDS), time.monotonic()
         while not self._worker.stopping.wait(min(_BATCH_SECONDS, period) if self._due.is_set() else 0):
@@ -364,10 +367,11 @@ class QueueServer:
             self._run_and_log_errors(self._update_grpc_health)
             if time.monotonic() >= due:
                 self._run_and_log_errors(self._run_periodic_tasks)
-                self._run_and_log_errors(lambda: self._update_sockets_health_check(sockets.recreate_missing()))
+                self._run_and_log_errors(self._restart_missing_servers)
                 due = time.monotonic() + TICK_SECONDS
 
-    def _update_sockets_health_check(self, error: str) -> None:
+    def _restart_missing_servers(self) -> None:
+        error = self._supervisor.restart_missing()
         self.health_checks.set("sockets", HealthCheckResult(not error, error))
 
     def _update_grpc_health(self) -> None:

@@ -12,7 +12,13 @@ from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.decide.rules import build_rules
 from agent.daemon.host_queues.input_check import check_queue_input
-from agent.daemon.preflight import check_nri_support, check_queue_settings, config_errors, setting_warnings
+from agent.daemon.preflight import (
+    check_nri_support,
+    check_queue_settings,
+    config_errors,
+    find_taken_ports,
+    setting_warnings,
+)
 from agent.errors import AgentError
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
@@ -100,6 +106,7 @@ def _check_startup(config: Config, target: Target) -> Iterator[ConfigFinding]:
         for error in config_errors(config):
             check = "kubelet" if isinstance(error, KubeletConflictError) else "config"
             yield ConfigFinding(check, Impact.CANNOT_START, error)
+        yield from (_warn("config", str(problem)) for problem in find_taken_ports(config))
         return
     try:
         check_queue_settings(config)

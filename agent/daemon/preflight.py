@@ -15,6 +15,7 @@ from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
+from agent.model.problems import Problem
 from agent.model.versions import NEWEST_RULES_MINOR, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.files import is_locked
@@ -22,13 +23,21 @@ from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.serve.loop import ServingLoop
+from agent.serve.ports import HTTPAddressError, PortInUseError, bind_socket
 from agent.serve.sockets import SocketFile, SocketPathError, check_sockets_not_in_use
+from agent.serve.supervisor import describe_taken_port
 from agent.serve.tls import ServerTLS
 from agent.setup.foreign_state import require_own_state
 from agent.setup.ineffective import find_ineffective_settings
 from agent.setup.kubelet.settings import discover_kubelet
 from agent.setup.managers import find_ignored_policy_options
-from agent.setup.servers import QUEUE_LISTENERS, build_http_tls, check_distinct_ports, configured_sockets
+from agent.setup.servers import (
+    QUEUE_LISTENERS,
+    build_http_tls,
+    check_distinct_ports,
+    configured_sockets,
+    is_port_probed,
+)
 from agent.setup.sources import build_pod_sources as pod_sources
 from agent.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
 
@@ -70,7 +79,7 @@ def config_errors(config: Config) -> Iterator[AgentError]:
             *_startup_checks(config),
         ]
         if not _may_agent_be_running(config):
-            checks += (partial(_check_port_is_free, config, name) for name in _list_listeners(config))
+            checks += (partial(_check_port, config, name) for name in _list_listeners(config))
             checks += (partial(_check_socket_is_free, access.path) for access in configured_sockets(config))
         for check in checks:
             try:
@@ -104,14 +113,39 @@ def _list_listeners(config: Config) -> list[str]:
     return [name for name in names if attrgetter(name)(config).port]
 
 
-def _check_port_is_free(config: Config, listener: str) -> None:
-    """Bind the port without listening, which does not keep a starting agent from binding it too."""
-    from agent.serve.http import bind_socket
+def check_ports(config: Config) -> None:
+    """Raise HTTPAddressError if the agent must not start, because it cannot listen on one of its addresses."""
+    for listener in _list_listeners(config):
+        _probe_port(config, listener)
 
+
+def find_taken_ports(config: Config) -> Iterator[Problem]:
+    """Yield the problem that the agent would report for each port that is in use. A running agent reports them itself."""
+    for listener in () if _may_agent_be_running(config) else _list_listeners(config):
+        with suppress(HTTPAddressError):  # see `config_errors`
+            if (error := _probe_port(config, listener)) is not None:
+                yield describe_taken_port(f"{listener}.port", error)
+
+
+def _probe_port(config: Config, listener: str) -> PortInUseError | None:
+    """Return the error for a port that the agent would wait for. Raises HTTPAddressError if the agent would exit.
+
+    This binds the port without listening, which does not keep a starting agent from binding it too.
+    """
     section = attrgetter(listener)(config)
     try:
         bind_socket(section.address, section.port).close()
-    except AgentError as error:
+    except PortInUseError as error:
+        if is_port_probed(listener):
+            raise
+        return error
+    return None
+
+
+def _check_port(config: Config, listener: str) -> None:
+    try:
+        _probe_port(config, listener)
+    except HTTPAddressError as error:
         if not isinstance(error.__cause__, PermissionError):  # the agent may have more privileges
             error.for_keys(f"{listener}.port")
             raise

@@ -40,11 +40,17 @@ from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.node_version import NodeVersion
 from agent.daemon.observe.observer import PodSources
-from agent.daemon.preflight import build_sources_and_backend, check_state_owner, is_start_gate_enabled, setting_warnings
+from agent.daemon.preflight import (
+    build_sources_and_backend,
+    check_ports,
+    check_state_owner,
+    is_start_gate_enabled,
+    setting_warnings,
+)
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import build_remote_sinks, build_reporter, show_pods_to_writer, start_event_writer
 from agent.daemon.publish.startup_taint import StartupTaint
-from agent.daemon.servers import AgentServers, bind_http
+from agent.daemon.servers import AgentServers
 from agent.log import log_event
 from agent.model.state import PodRecord, State
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
@@ -133,7 +139,7 @@ def run(
         store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
         # check before any write: an agent that cannot serve must not touch another agent's pods
         check_sockets_not_in_use(access.path for access in configured_sockets(config))
-        listening = bind_http(config, stack)
+        check_ports(config)
         if not backend.conflicts:
             record_start(config)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
@@ -250,6 +256,7 @@ def run(
             problem_sources={
                 "startup taint": taint.problems,
                 "servers": serving.problems,
+                "queue servers": queues.port_problems if queues is not None else tuple,
                 "reports": reporter.problems,
                 "events": events.problems if events is not None else tuple,
                 "configuration check": files.problems,
@@ -265,7 +272,7 @@ def run(
         for target in senders:
             target.sender.worker.start()
             stack.callback(target.sender.worker.stop)
-        serving.start(daemon, listening, stack)
+        serving.start(daemon, stack)
         clear_failure(state_manager.directory)
         if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop
             gate.start()
@@ -351,6 +358,7 @@ def _start_queue_server(
             node_page=status_page_url(config),
             get_evictions=views.list_evictions,
             on_objects_changed=inbox.notify,
+            waits_for_ports=True,
         )
     )
 

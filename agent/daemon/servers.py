@@ -5,16 +5,14 @@ Disabled servers are not imported, which saves start-up time and memory.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.config.kubelet.locate import Kubelet
-from agent.config.schema import Config, HTTPSection, MetricsSection
+from agent.config.schema import Config
 from agent.daemon.decide.state import Snapshot
 from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
@@ -33,9 +31,15 @@ from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.podresources import PodResourcesServer
 from agent.serve.series import Counters
-from agent.serve.sockets import SocketRecreator
+from agent.serve.supervisor import ServerSupervisor
 from agent.setup.kubelet.devices import upstream_socket
-from agent.setup.servers import build_http_tls, node_service_socket_access, podresources_endpoints, queue_page_url
+from agent.setup.servers import (
+    build_http_tls,
+    is_port_probed,
+    node_service_socket_access,
+    podresources_endpoints,
+    queue_page_url,
+)
 from agent.setup.sources import node_name
 
 if TYPE_CHECKING:
@@ -44,14 +48,6 @@ if TYPE_CHECKING:
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import UpstreamPoller
     from agent.serve.routes import Route
-
-
-@dataclass(frozen=True, slots=True)
-class HTTPSockets:
-    """The bound sockets of the `http` and `metrics` servers; None for a disabled server."""
-
-    http: socket.socket | None
-    metrics: socket.socket | None
 
 
 class AgentServers:
@@ -87,19 +83,20 @@ class AgentServers:
         self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify, get_kubelet)
         self.views = NodeSnapshots()
         self.tokens = TokenAdvertiser(config, loop, inbox.notify, inbox.is_loop_stalled)
-        self._listening = SocketRecreator(())
+        self._supervisor = ServerSupervisor()
 
     def recreate_sockets(self) -> str:
-        """Recreate the sockets whose file was removed; return the error, if any."""
-        return self._listening.recreate_missing()
+        """Recreate the sockets whose file was removed, and retry the ports that were in use; return the error, if any."""
+        return self._supervisor.restart_missing()
 
     def problems(self) -> tuple[Problem, ...]:
         """Return the servers' problems that do not affect readiness, one sentence each."""
+        problems = self._supervisor.problems()
         if error := self._get_certificate_error():
-            return (Problem(error, remedy="replace the files; the previous certificate stays in use"),)
-        return ()
+            problems += (Problem(error, remedy="replace the files; the previous certificate stays in use"),)
+        return problems
 
-    def start(self, daemon: Daemon, http_sockets: HTTPSockets, stack: ExitStack) -> None:
+    def start(self, daemon: Daemon, stack: ExitStack) -> None:
         """Run the first reconcile iteration, then start all servers.
 
         stack: stops the servers when it is closed.
@@ -110,6 +107,7 @@ class AgentServers:
         stack.callback(self.tokens.stop)
         self.resources.start(daemon.run_first_iteration())
         stack.callback(self.resources.stop)
+        self._supervisor.add(self.resources)
         service = self._start_node_service(stack)
         # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
 
@@ -119,15 +117,13 @@ class AgentServers:
                 ("/metrics",), partial(self._build_metrics_routes, daemon, service, pod_names=pod_names)
             )
 
-        if http_sockets.http is not None:
+        if self._config.http.port:
             # with TLS, the server may listen on any address and /metrics needs no client certificate
-            self._start_http_server(
-                daemon, lazy_metrics_routes(is_private=not self._config.http.certificate), http_sockets.http, stack
-            )
-        if http_sockets.metrics is not None:
-            self._start_metrics_server(lazy_metrics_routes(is_private=False), http_sockets.metrics, stack)
+            self._start_http_server(daemon, lazy_metrics_routes(is_private=not self._config.http.certificate), stack)
+        if self._config.metrics.port:
+            self._start_metrics_server(lazy_metrics_routes(is_private=False), stack)
         control = stack.enter_context(ControlServer(Path(self._config.control.socket), daemon.call))
-        self._listening = SocketRecreator([self.resources, control, *([service] if service is not None else [])])
+        self._supervisor.add(control)
 
     def _start_node_service(self, stack: ExitStack) -> NodeService | None:
         config = self._config
@@ -138,13 +134,11 @@ class AgentServers:
         service = NodeService(
             self._loop, node_service_socket_access(config), self.views, node_name(config), build_node_identity(config)
         )
-        service.start()
+        self._supervisor.start(service)
         stack.callback(service.stop)
         return service
 
-    def _start_http_server(
-        self, daemon: Daemon, metrics_routes: Mapping[str, Route], bound_socket: socket.socket, stack: ExitStack
-    ) -> None:
+    def _start_http_server(self, daemon: Daemon, metrics_routes: Mapping[str, Route], stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
@@ -163,22 +157,19 @@ class AgentServers:
             routes,
             tls=tls,
             open_paths=frozenset({"/metrics"}),
-            bound_socket=bound_socket,
         )
-        http.start()
+        self._supervisor.start(http, "" if is_port_probed("http") else "http.port")
         stack.callback(http.stop)
 
-    def _start_metrics_server(
-        self, metrics_routes: Mapping[str, Route], bound_socket: socket.socket, stack: ExitStack
-    ) -> None:
+    def _start_metrics_server(self, metrics_routes: Mapping[str, Route], stack: ExitStack) -> None:
         """Serve probes and metrics on the `metrics_routes` port, without authentication."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
 
         section = self._config.metrics
         routes = {**health_routes(self._health_checks, reasons=False), **metrics_routes}
-        http = HTTPServer(self._loop, section.address, section.port, routes, bound_socket=bound_socket, public=True)
-        http.start()
+        http = HTTPServer(self._loop, section.address, section.port, routes, public=True)
+        self._supervisor.start(http, "metrics.port")
         stack.callback(http.stop)
 
     def _build_metrics_routes(
@@ -243,19 +234,6 @@ def _lazy_routes(paths: Iterable[str], build: Callable[[], Mapping[str, Route]])
     """Return routes that are built lazily, on the first request."""
     routes = cache(build)
     return dict.fromkeys(paths, lambda request: routes()[request.path](request))
-
-
-def bind_http(config: Config, stack: ExitStack) -> HTTPSockets:
-    """Bind the configured HTTP addresses. Raises AgentError."""
-    return HTTPSockets(_bind_if_enabled(config.http, stack), _bind_if_enabled(config.metrics, stack))
-
-
-def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) -> socket.socket | None:
-    if not section.port:
-        return None
-    from agent.serve.http import bind_socket
-
-    return stack.enter_context(bind_socket(section.address, section.port))
 
 
 def _build_upstream_client(

@@ -70,7 +70,7 @@ class NodeStatus:
             self._features.sample(snapshot, time.monotonic())
 
     def check_sockets(self) -> None:
-        """Recreate the socket files that were removed."""
+        """Recreate the socket files that were removed, and retry the ports that were in use."""
         try:
             error = self._calls.run("sockets", self._outputs.recreate_sockets)
         except TimeoutError:

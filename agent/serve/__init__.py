@@ -7,5 +7,6 @@ Where to find what:
 * HTTP: `http`, `stream` (sockets) and `routes` (handlers); the status page and probes: `status_page`, `health`
 * metrics: `series` (counters), `metrics` (gauges, exposition format)
 * commands that change the agent's state: `control`, and `control_client` for the CLI
-* certificates: `tls`; unix sockets: `sockets`; connection limits: `connections`
+* certificates: `tls`; unix sockets: `sockets`; TCP ports: `ports`; connection limits: `connections`
+* restarting a server that has lost its socket, or waits for its port: `supervisor`
 """

@@ -22,11 +22,12 @@ from urllib.parse import parse_qs
 
 import h11
 
-from agent.errors import AgentError
 from agent.model.safe_text import visible
 from agent.serve.connections import HTTP
 from agent.serve.listener import Listener
 from agent.serve.loop import ServingLoop
+from agent.serve.ports import HTTPAddressError as HTTPAddressError
+from agent.serve.ports import bind_socket, to_address_error
 from agent.serve.routes import (
     VIA,
     AsyncPostRoute,
@@ -317,41 +318,6 @@ class _Connection:
             await self._stream.write(data)
 
 
-class HTTPAddressError(AgentError):
-    """The server cannot listen on the configured address."""
-
-
-def bind_socket(address: str, port: int) -> socket.socket:
-    """Return a socket that is bound to the address but not listening yet.
-
-    Raises HTTPAddressError if the address is in use or does not exist.
-    """
-    try:
-        if address == "::" and not socket.has_dualstack_ipv6():  # the kernel has no IPv6
-            address = "0.0.0.0"
-        family, kind, protocol, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-        bound_socket = socket.socket(family, kind, protocol)
-        try:
-            # ignore lingering connections of an agent that has just exited
-            bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if address == "::":  # both families, as in Kubernetes components
-                bound_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            bound_socket.bind(place)
-        except OSError:
-            bound_socket.close()
-            raise
-    except OSError as error:
-        raise _address_error(address, port, error) from error
-    return bound_socket
-
-
-def _address_error(address: str, port: int, error: OSError) -> HTTPAddressError:
-    hint = "stop the process that uses the port, or configure another port"
-    # asyncio replaces the system's message with its own, which repeats the address
-    why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
-    return HTTPAddressError(f"{address} port {port}: {why}", hint=hint)
-
-
 class HTTPServer:
     """An HTTP server for GET handlers (`routes`) and POST handlers (`posts`). It runs from `start` until `stop`.
 
@@ -360,7 +326,6 @@ class HTTPServer:
     routes: the handler for each path; called in a worker thread.
     open_paths: paths that need no client certificate even if `tls` requests one.
     socket: a unix socket to listen on instead of the address and port.
-    bound_socket: a socket that is already bound to the address.
     guard: authorizes requests, instead of the client certificate check.
     public: whether the routes contain nothing private, so that they can be served on any address without TLS.
     """
@@ -377,13 +342,11 @@ class HTTPServer:
         tls: ServerTLS | None = None,
         open_paths: Collection[str] = (),
         socket: SocketAccess | None = None,
-        bound_socket: socket.socket | None = None,
         guard: Guard | None = None,
         public: bool = False,
     ) -> None:
         self.address = address
         self.port = port
-        self._held = bound_socket
         self._loop = loop
         self._site = _Router(routes, posts or {}, limits or HTTPLimits(), tls, frozenset(open_paths), guard, public)
         self._public = public
@@ -410,7 +373,7 @@ class HTTPServer:
         try:
             self._loop.run(self._listen())
         except OSError as error:
-            raise _address_error(self.address, self.port, error) from error
+            raise to_address_error(self.address, self.port, error) from error
 
     def drain(self) -> None:
         """Close each connection after its next response, so that clients reconnect to another server."""
@@ -424,8 +387,13 @@ class HTTPServer:
 
     async def _listen(self) -> None:
         tls = None if self._tls is None else self._tls.context()
-        sockets = [self._held] if self._held is not None else await _bind_all_addresses(self.address, self.port)
-        self._start_accepting(sockets, tls)
+        sockets = await _bind_all_addresses(self.address, self.port)
+        try:
+            self._start_accepting(sockets, tls)
+        except OSError:  # another process has bound the port too, and listens first
+            for each in sockets:
+                each.close()
+            raise
         self.port = sockets[0].getsockname()[1]
 
     async def _listen_on_unix_socket(self, path: str) -> None:

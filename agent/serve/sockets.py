@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import grp
-import logging
 import os
 import socket
 import stat
@@ -17,7 +16,6 @@ import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from agent.errors import AgentError
 
@@ -26,7 +24,6 @@ SOCKET_MODE = 0o660
 _MAX_PATH_BYTES = 107  # sun_path of sockaddr_un is 108 bytes with its NUL (unix(7))
 _CONNECT_SECONDS = 1.0
 _PEER = struct.Struct("3i")  # struct ucred: pid, uid, gid
-_log = logging.getLogger(__name__)
 
 
 class SocketInUseError(AgentError):
@@ -143,42 +140,6 @@ class SocketFile:
         except KeyError as error:
             hint = f"create the group (`groupadd --system {group}`), or configure another group"
             raise SocketPathError(self.access.path, f"no such group: {group!r}", hint) from error
-
-
-class LocalServer(Protocol):
-    """A server on a unix socket. It can be started again after `stop`."""
-
-    @property
-    def is_socket_missing(self) -> bool: ...
-
-    def start(self) -> None: ...
-
-    def stop(self) -> None: ...
-
-
-class SocketRecreator:
-    """Restarts the servers whose socket file has been removed by another program."""
-
-    def __init__(self, servers: Iterable[LocalServer]) -> None:
-        self._servers = tuple(servers)
-        self._stopped: set[LocalServer] = set()  # servers that have failed to restart so far
-
-    def recreate_missing(self) -> str:
-        """Restart each server whose socket file is missing; return the errors, or an empty string."""
-        problems: list[str] = []
-        for server in self._servers:
-            if not server.is_socket_missing and server not in self._stopped:
-                continue
-            self._stopped.add(server)
-            server.stop()
-            try:
-                server.start()
-            except AgentError as error:
-                problems.append(str(error))
-            else:
-                self._stopped.discard(server)
-                _log.warning("the file of a socket was removed, and is made again")
-        return "; ".join(problems)
 
 
 def _device_and_inode(path: Path) -> tuple[int, int]:

@@ -175,9 +175,7 @@ def test_agent_that_has_its_lock_but_no_socket_fails(agent):
     [
         ({"podResources": {"socket": "DIR/p.sock", "group": "no-such-group"}}, "no such group"),
         ({"nodeService": {"socket": "DIR/used.sock"}}, "in use by process"),
-        ({"http": {"port": "USED"}}, "Address already in use"),
-        ({"metrics": {"port": "USED", "address": "127.0.0.1"}}, "Address already in use"),
-        ({"queues": {**QUEUES, "api": {"port": "USED"}}}, "Address already in use"),
+        ({"metrics": {"port": "FREE", "address": "192.0.2.1"}}, "Cannot assign requested address"),
         ({"http": MISSING_TLS}, "absent"),
         ({"queues": {**QUEUES, "webhook": MISSING_TLS}}, "absent"),
         ({"queues": {**QUEUES, "stateDirectory": "DIR/config.yaml"}}, "is not a directory"),
@@ -186,11 +184,8 @@ def test_agent_that_has_its_lock_but_no_socket_fails(agent):
     ],
 )
 def test_doctor_and_config_check_predict_why_the_agent_cannot_start(agent, tmp_path, settings, reason):
-    with (
-        socket.create_server(("127.0.0.1", 0)) as used,
-        socket.create_server(str(tmp_path / "used.sock"), family=socket.AF_UNIX),
-    ):
-        text = json.dumps(settings).replace('"USED"', str(used.getsockname()[1])).replace('"FREE"', str(reserve_port()))
+    with socket.create_server(str(tmp_path / "used.sock"), family=socket.AF_UNIX):
+        text = json.dumps(settings).replace('"FREE"', str(reserve_port()))
         agent.config |= json.loads(text.replace("DIR", str(tmp_path)))
         (failure,) = diagnose(agent)
         with pytest.raises(AgentError, match=reason):
@@ -200,6 +195,17 @@ def test_doctor_and_config_check_predict_why_the_agent_cannot_start(agent, tmp_p
     assert reason in agent.log()
     if "in use" in reason:
         assert diagnose(agent) == []
+
+
+@pytest.mark.long(light=True)
+def test_a_taken_port_is_the_same_single_warning_before_and_after_the_start(agent):
+    with socket.create_server(("127.0.0.1", 0)) as used:
+        agent.config["http"] = {"port": used.getsockname()[1]}
+        (warning,) = diagnose(agent, "warning")
+        assert warning.startswith(f"http.port: 127.0.0.1 port {used.getsockname()[1]}: Address already in use")
+        assert (diagnose(agent), invoke(agent, check).return_value or 0) == ([], 0)
+        with launched(agent):
+            assert (diagnose(agent), diagnose(agent, "warning")) == ([], [warning])
 
 
 @pytest.mark.long(light=True)

@@ -184,7 +184,10 @@ def test_empty_policy_settings_use_kubelet_defaults(place: AgentDirectory) -> No
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_startup_fails_early_when_http_port_is_in_use(place: AgentDirectory) -> None:
+def test_startup_in_a_pod_fails_early_when_the_port_of_the_probes_is_in_use(
+    place: AgentDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PINFOLD_POD", "pinfold-x")
     manifests = place.directory / "manifests"
     manifests.mkdir()
     (manifests / "db.yaml").write_text(pod_text("db", "4"))
@@ -193,7 +196,8 @@ def test_startup_fails_early_when_http_port_is_in_use(place: AgentDirectory) -> 
         other.listen()
         port = other.getsockname()[1]
         place.values["http"] = {"port": port}
-        done = place.call("run")
+        checked, done = place.call("config", "check"), place.call("run")
+    assert checked.returncode > 0
     assert done.returncode == 3
     assert f"127.0.0.1 port {port}: Address already in use" in done.stderr
     assert "configure another port" in done.stderr

@@ -90,7 +90,7 @@ class AccountantStore:
         lock = -1
         try:
             self._nodes.mkdir(mode=0o750, parents=True, exist_ok=True)
-            lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+            lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)  # a reader can lock it too
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             if lock >= 0:

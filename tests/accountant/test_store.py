@@ -101,6 +101,11 @@ def test_state_directory_is_locked_by_one_accountant(tmp_path: Path) -> None:
     assert load_saved_ledger(tmp_path) == (Ledger(), JournalStatus.NONE)
 
 
+def test_only_the_owner_can_open_the_lock_file(tmp_path: Path) -> None:
+    with AccountantStore(tmp_path):
+        assert (tmp_path / "lock").stat().st_mode & 0o777 == 0o600
+
+
 def test_unreadable_node_report_file_is_skipped_on_load(tmp_path: Path) -> None:
     first, second = report(3, {"p1": 1.5}), report(7, {}, node_name="n2")
     with AccountantStore(tmp_path) as store:

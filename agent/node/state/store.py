@@ -352,6 +352,10 @@ class StateStore:
     def _acquire_lock(self) -> int:
         fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         pid_file = self._directory / PID_NAME
+        # Whoever can list the directory can lock it, and the kubelet creates a hostPath with mode 0755.
+        with contextlib.suppress(OSError):  # it is read-only, or another user's
+            if (mode := stat.S_IMODE(os.fstat(fd).st_mode)) & stat.S_IROTH:
+                os.fchmod(fd, mode & ~stat.S_IROTH)
         if not lock_exclusively(fd):
             os.close(fd)
             raise StateLockedError(self._directory, _read_pid(pid_file))

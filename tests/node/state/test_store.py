@@ -331,6 +331,12 @@ def test_store_waits_for_a_process_that_only_checks_the_lock(tmp_path: Path, mon
 
 
 @pytest.mark.long(light=True)
+def test_other_users_cannot_open_the_directory_to_lock_it(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    with StateStore(tmp_path):
+        assert tmp_path.stat().st_mode & 0o777 == 0o751
+
+
 def test_lock_error_includes_pid_of_running_agent(tmp_path: Path) -> None:
     script = (
         "import sys, pathlib; from agent.node.state.store import StateStore\n"

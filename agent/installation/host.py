@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from agent.config.process_owner import is_root_process
 from agent.errors import AgentError
 from agent.node.cgroups.preserve import preserve_oom_groups
 from agent.node.other_managers import find_agent_pids
@@ -104,14 +105,18 @@ class Host:
         """Return the PID of each running agent, and whether that agent runs in a Kubernetes pod."""
         proc = self.path("/proc")
         pids = find_agent_pids(proc) if self.is_booted else ()
-        cgroups = {pid: read_text(proc / f"{pid}/cgroup") for pid in pids}
-        return {pid: "kubepods" in text and UNIT not in text for pid, text in cgroups.items()}
+        return {pid: _runs_in_pod(proc / str(pid)) for pid in pids}
 
     def list_enablement_links(self, unit: str = UNIT) -> list[Path]:
         """Return the links that start one of pinfold's units at boot."""
         units = self.path(UNIT_DIRECTORY)
         directories = (each for kind in ("wants", "requires") for each in sorted(units.glob(f"*.{kind}")))
         return [each / unit for each in directories if (each / unit).is_symlink()]
+
+
+def _runs_in_pod(agent_process: Path) -> bool:
+    cgroup = read_text(agent_process / "cgroup")
+    return "kubepods" in cgroup and UNIT not in cgroup and is_root_process(agent_process)
 
 
 def deletions(paths: Iterable[Path], prune: int = 0) -> Iterator[Step]:

@@ -16,6 +16,7 @@ from enum import StrEnum
 from functools import partial
 from pathlib import Path, PurePosixPath
 
+from agent.config.process_owner import is_root_process
 from agent.display.interference import attach_measurements_to_pods, has_interference
 from agent.display.table import POD_MARKS
 from agent.errors import AgentError
@@ -227,7 +228,7 @@ def check_conflicting_services(root: Path, agent_pids: Collection[int] = ()) -> 
 
     agent_pids: the PIDs of the agent that is being checked.
     """
-    seen = {_read_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
+    seen = {read_process_name(process) for process in list_processes(root / "proc") if is_root_process(process)}
     here = [name for name in _SERVICES if name in seen]
     others = list(find_conflicting_programs(root / "proc", agent_pids))
     others += find_dependent_programs(root / "proc")

@@ -140,6 +140,13 @@ def test_unit_is_not_enabled_on_a_node_of_the_chart(host: FakeHost, trace) -> No
     assert host.jobs == []
 
 
+def test_another_users_process_cannot_pose_as_the_agent_of_the_chart(host: FakeHost) -> None:
+    host.run_chart_agent()
+    host.write("/proc/70/status", "Uid:\t1000\t1000\t1000\t1000\n")
+    assert "manages this node" not in install(host)
+    assert host.is_active("pinfold.service")
+
+
 def test_upgrade_starts_the_device_plugin_that_runs_beside_the_chart(host: FakeHost) -> None:
     host.run_chart_agent()
     host.link(PLUGIN_ENABLEMENT, "/usr/lib/systemd/system/pinfold-device-plugin.service")

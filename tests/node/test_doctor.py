@@ -98,6 +98,13 @@ def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str,
     assert levels(doctor.check_conflicting_services(tmp_path)) == [level]
 
 
+def test_another_users_process_cannot_fail_the_check_by_its_name(tmp_path: Path) -> None:
+    write_file(tmp_path, "proc/1/comm", "systemd\n")
+    write_file(tmp_path, "proc/17/comm", "numad\n")
+    write_file(tmp_path, "proc/17/status", "Uid:\t1000\t1000\t1000\t1000\n")
+    assert levels(doctor.check_conflicting_services(tmp_path)) == [Severity.OK]
+
+
 @pytest.mark.parametrize(
     ("comm", "command", "name", "remedy"),
     [

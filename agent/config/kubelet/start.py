@@ -13,6 +13,7 @@ from agent.config.kubelet.distributions import DEFAULT_ROOT, DISTRIBUTIONS, Kube
 from agent.config.kubelet.flags import KubeletFlags, parse_kubelet_flags
 from agent.config.kubelet.launchers import resolve_kubelet_arguments
 from agent.config.kubelet.units import find_units, is_unit_enabled, path_exists, read_text
+from agent.config.process_owner import is_root_process
 from agent.config.yaml_file import ConfigError
 
 _KUBELET = "kubelet"
@@ -101,7 +102,8 @@ def _list_kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
     with suppress(OSError):
         names = sorted(filter(str.isdecimal, os.listdir(proc)), key=int)  # noqa: PTH208 - thousands of entries
     for process in (proc / name for name in names):
-        if (name := read_text(process / "comm").strip()) == _KUBELET or name in _EMBEDDING_PROCESSES:
+        name = read_text(process / "comm").strip()
+        if (name == _KUBELET or name in _EMBEDDING_PROCESSES) and is_root_process(process):
             yield process, name
 
 

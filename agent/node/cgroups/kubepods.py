@@ -60,7 +60,10 @@ def locate_kubepods(
 
 
 def walk_cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
-    """Yield the cgroups in the top levels of the hierarchy, breadth first, without descending into kubepods."""
+    """Yield the cgroups in the top levels of the hierarchy, breadth first.
+
+    This does not descend into kubepods, or into a user's service manager, where that user can create any cgroup.
+    """
     level = [PurePosixPath()]
     for _ in range(_SEARCH_DEPTH):
         parents, level = level, []
@@ -68,7 +71,7 @@ def walk_cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPat
             with contextlib.suppress(CgroupError):  # removed, or owned by another user
                 level += [parent / name for name in hierarchy.children(parent)]
         yield from level
-        level = [group for group in level if not is_kubepods_name(group.name)]
+        level = [group for group in level if not is_kubepods_name(group.name) and not group.name.startswith("user@")]
 
 
 _Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]

@@ -39,6 +39,24 @@ def test_containerized_kubelet_with_a_different_root_directory_is_ignored(tmp_pa
     assert find_running_kubelet(tmp_path / "proc", here) is None
 
 
+@pytest.mark.parametrize("name", ["kubelet", "k3s-server"])
+@pytest.mark.parametrize(
+    ("user_ids", "is_kubelet"),
+    [
+        pytest.param("0 0 0 0", True, id="root"),
+        pytest.param("1000 1000 1000 1000", False, id="another user"),
+        pytest.param("1000 0 0 0", False, id="a set-user-ID program under another name"),
+    ],
+)
+def test_only_a_process_of_root_is_the_kubelet(tmp_path: Path, name: str, user_ids: str, is_kubelet: bool) -> None:
+    process = tmp_path / "proc" / "7"
+    process.mkdir(parents=True)
+    (process / "comm").write_text(f"{name}\n")
+    (process / "cmdline").write_text(f"{name}\0--cpu-manager-policy=static\0")
+    (process / "status").write_text(f"Name:\t{name}\nUid:\t{user_ids}\nNSpid:\t7\n")
+    assert (find_running_kubelet(tmp_path / "proc", tmp_path) is not None) == is_kubelet
+
+
 KUBEADM = """[Service]
 Environment="KUBELET_KUBECONFIG_ARGS=--kubeconfig=/etc/kubernetes/kubelet.conf"
 Environment="KUBELET_CONFIG_ARGS=--config=/var/lib/kubelet/config.yaml"

@@ -85,6 +85,12 @@ def test_no_cgroups_are_found_without_a_kubelet(hierarchy: Hierarchy) -> None:
     assert scan_kubepods_cgroups(hierarchy, KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS), IDS) == {}
 
 
+def test_a_users_own_cgroups_are_not_taken_for_the_kubelets(hierarchy: Hierarchy) -> None:
+    delegated = "user.slice/user-1000.slice/user@1000.service"
+    hierarchy.create(delegated / pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "u-1", "/"))
+    assert locate_kubepods(hierarchy, "/", ["u-1"]) is None
+
+
 def test_ignores_kubepods_cgroups_of_other_kubelets_and_other_cgroup_drivers(hierarchy: Hierarchy) -> None:
     for driver, root in ((Driver.CGROUPFS, "/"), (Driver.SYSTEMD, "/another")):
         hierarchy.create(pod_cgroup(driver, QOSClass.GUARANTEED, "other", root))

@@ -16,6 +16,7 @@ from agent.commands.config_findings import Impact, check_config, describe_source
 from agent.commands.doctor_agent import NOT_RUNNING, find_agent_processes, probe_agent
 from agent.commands.doctor_reboot import check_reboot
 from agent.commands.doctor_runtime import check_container_runtime
+from agent.commands.doctor_sockets import check_socket_groups
 from agent.commands.doctor_tokens import (
     check_needless_tokens,
     check_token_setup,
@@ -82,6 +83,7 @@ from agent.setup.kubelet.settings import (
 )
 from agent.setup.managers import manager_config
 from agent.setup.resource_claims import check_claimable_devices
+from agent.setup.servers import configured_sockets
 from agent.setup.sources import probe_sources
 
 _GetNode = Callable[[], AdmissionSnapshot | AgentError]
@@ -228,6 +230,7 @@ def _check_node(loaded: LoadedConfig, kubelet: Kubelet, get_node: _GetNode) -> I
             "control.socket": Path(config.control.socket).parent,
         }
     )
+    yield from check_socket_groups(configured_sockets(config))
 
 
 def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:

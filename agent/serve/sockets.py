@@ -18,8 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.errors import AgentError
+from agent.process.own_pod import hint_for_deployment
 
-DIRECTORY_MODE = 0o750  # the same mode as the kubelet's pod-resources directory
+# Other users may pass through, because another socket in the directory can have another group.
+DIRECTORY_MODE = 0o751
 SOCKET_MODE = 0o660
 _MAX_PATH_BYTES = 107  # sun_path of sockaddr_un is 108 bytes with its NUL (unix(7))
 _CONNECT_SECONDS = 1.0
@@ -96,7 +98,7 @@ class SocketFile:
         self.check_path()
         path, gid = self.access.path, self._resolve_group_id()
         try:
-            _make_directory(path.parent, gid)
+            _make_directory(self.access, gid)
             _check_not_in_use(path)
             # remove a temporary socket left by a process that died before renaming it
             self._bound.unlink(missing_ok=True)
@@ -107,9 +109,7 @@ class SocketFile:
     def move_to_final_path(self) -> None:
         """Set the bound socket's group and mode, then rename it to its final path. Raises SocketPathError."""
         try:
-            gid = self._resolve_group_id()
-            if gid is not None:
-                os.chown(self._bound, -1, gid)
+            _set_group(self._bound, self.access, self._resolve_group_id())
             self._bound.chmod(self.access.mode)
             self._identity = _device_and_inode(self._bound)
             self._bound.rename(self.access.path)
@@ -147,16 +147,32 @@ def _device_and_inode(path: Path) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
-def _make_directory(directory: Path, gid: int | None) -> None:
-    """Create the directory with pinfold's permissions; an existing directory is left unchanged."""
+def _make_directory(access: SocketAccess, gid: int | None) -> None:
+    """Create the socket's directory with pinfold's permissions; an existing directory is left unchanged."""
+    directory = access.path.parent
+    # Whoever can list a directory can lock it, which would stop the device plugin.
+    mode = DIRECTORY_MODE if access.mode & stat.S_IWGRP else DIRECTORY_MODE & ~stat.S_IRGRP
     directory.parent.mkdir(parents=True, exist_ok=True)
     try:
-        directory.mkdir(mode=DIRECTORY_MODE)
+        directory.mkdir(mode=mode)
     except FileExistsError:
         return
-    directory.chmod(DIRECTORY_MODE)  # override the umask
-    if gid is not None:
-        os.chown(directory, -1, gid)
+    directory.chmod(mode)  # override the umask
+    _set_group(directory, access, gid)
+
+
+def _set_group(path: Path, access: SocketAccess, gid: int | None) -> None:
+    """Give the socket or its directory to the configured group, if any. Raises SocketPathError or OSError."""
+    if gid is None:
+        return
+    try:
+        os.chown(path, -1, gid)
+    except PermissionError as error:
+        hint = hint_for_deployment(
+            on_host=f"add `SupplementaryGroups={access.group}` under [Service] with `systemctl edit pinfold`",
+            in_pod=f"set the chart's securityContext.runAsGroup to {gid}, or configure no group",
+        )
+        raise SocketPathError(access.path, f"the agent is not a member of the group {access.group}", hint) from error
 
 
 def _check_not_in_use(path: Path) -> None:

@@ -55,10 +55,11 @@ def mode_of(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_creates_directory_and_socket_with_configured_modes(path: Path) -> None:
-    file = SocketFile(SocketAccess(path, mode=0o620))
+@pytest.mark.parametrize(("mode", "directory_mode"), [(0o620, 0o751), (0o600, 0o711)])
+def test_creates_directory_and_socket_with_configured_modes(path: Path, mode: int, directory_mode: int) -> None:
+    file = SocketFile(SocketAccess(path, mode=mode))
     with serve(file):
-        assert (mode_of(path.parent), mode_of(path)) == (0o750, 0o620)
+        assert (mode_of(path.parent), mode_of(path)) == (directory_mode, mode)
         assert can_connect(path)
 
 

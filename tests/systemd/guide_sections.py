@@ -6,7 +6,7 @@ from __future__ import annotations
 HEADINGS = {
     "devices.md": ("Under systemd",),
     "install.md": ("2. Install the package", "3. Check the agent", "Change the configuration"),
-    "monitoring.md": ("Grant access to a host user",),
+    "monitoring.md": ("Grant access to a host user", "Give a socket its own group"),
     "standalone.md": ("Write a pod manifest", "Run a command in a pod"),
     "upgrade.md": ("Upgrade the Debian package", "Remove the Debian package"),
 }

@@ -47,6 +47,14 @@ spec:
       resources: {resources}
 """
 
+LIST_USABLE = """\
+import os, socket, sys
+for path in sys.argv[1:]:
+    connects = socket.socket(socket.AF_UNIX).connect_ex(path) == 0
+    if connects or os.access(path, os.R_OK):
+        print(os.path.basename(path))
+"""
+
 Seen = dict[str, Any]
 
 
@@ -335,6 +343,33 @@ class Steps:
         ran = follow(self.sections, "Grant access to a host user")
         return {"ran": ran, "before": before.stdout, "control": self._as_exporter("pinfold", "status")}
 
+    def groups(self) -> Seen:
+        """Give each socket another group, and let a member of each group try all sockets and files."""
+        ran = follow(self.sections, "Give a socket its own group")
+        for group in ("watchers", "guests"):
+            run("groupadd", "--system", group)
+        config = CONFIG.with_name("groups.yaml")
+        client = f"{{socket: {SOCKET.with_name('guests.sock')}, group: guests}}"
+        config.write_text(f"nodeService: {{group: watchers}}\npodResources: {{clients: {{guests: {client}}}}}\n")
+        with capture_journal() as lines:
+            run("systemctl", "restart", UNIT)
+        override("[Service]\nSupplementaryGroups=watchers guests\n")
+        run("systemctl", "restart", UNIT)
+        paths = [
+            str(path) for top in (SOCKET.parent.parent, STATE.parent) for path in top.rglob("*") if not path.is_dir()
+        ]
+        seen: Seen = {"ran": ran, "not a member": str(lines), "doctor": run("pinfold", "doctor").stdout, "usable": {}}
+        for group in ("monitoring", "watchers", "guests", "pinfold", "nogroup"):
+            tried = run("python3", "-c", LIST_USABLE, *paths, user="nobody", group=group, extra_groups=[])
+            seen["usable"][group] = tried.stdout.split()
+        SOCKET.parent.chmod(0o750)
+        seen["doctor with a closed directory"] = run("pinfold", "doctor").stdout
+        for path in (config, CONFIG.with_name("group.yaml"), DROP_IN.with_name("group.conf")):
+            path.unlink()
+        override("")
+        run("systemctl", "restart", UNIT)
+        return seen
+
     def _as_exporter(self, *command: str) -> str:
         return run("runuser", "-u", "exporter", "--", *command).stdout
 
@@ -511,6 +546,7 @@ ORDER = (
         "exec",
         "units",
         "client",
+        "groups",
         "enforcement",
         "reload",
         "broken_reload",

@@ -163,8 +163,8 @@ def test_kernel_enforces_the_sandbox(everything: Seen) -> None:
 
 def test_directories_and_socket_have_documented_owners_and_modes(everything: Seen) -> None:
     assert step(everything, "sandbox")["directories"] == {
-        "/run/pinfold": "750 root:pinfold",
-        "/run/pinfold/pod-resources": "750 root:pinfold",
+        "/run/pinfold": "751 root:pinfold",
+        "/run/pinfold/pod-resources": "751 root:pinfold",
         "/run/pinfold/pod-resources/kubelet.sock": "660 root:pinfold",
         "/var/lib/pinfold": "700 root:pinfold",
         "/etc/pinfold": "755 root:root",
@@ -231,6 +231,21 @@ def test_only_group_members_can_read_podresources(everything: Seen) -> None:
     assert "kubelet.sock: permission denied" in seen["before"]
     assert re.search(r"default/web +main +1 ", seen["ran"][0]["said"])
     assert "control.sock: permission denied" in seen["control"], "the control socket is root's alone"
+
+
+def test_each_configured_group_reaches_its_socket_and_nothing_else(everything: Seen) -> None:
+    seen = step(everything, "groups")
+    assert [each["code"] for each in seen["ran"]] == [0]
+    assert seen["usable"] == {
+        "monitoring": ["kubelet.sock"],
+        "watchers": ["node.sock"],
+        "guests": ["guests.sock"],
+        "pinfold": [],
+        "nogroup": [],
+    }
+    assert "SupplementaryGroups=guests" in seen["not a member"]
+    assert "cannot connect" not in seen["doctor"]
+    assert "the group guests cannot connect" in seen["doctor with a closed directory"]
 
 
 def test_sandboxed_agent_moves_processes_off_an_exclusive_cpu(everything: Seen) -> None:

@@ -30,6 +30,7 @@ from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, RuntimeCallError, RuntimeUnavailableError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.hugetlb import are_hugepages_charged_as_memory
 from agent.node.cgroups.kubepods import Instances, scan_kubepods_cgroups
 from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.leaving import SavedRelease, decide_released_settings
@@ -115,7 +116,10 @@ def unpin_cgroups(
     if not config.enforcement.backend_traits.enforces_allocations:
         return {"applied": apply, "changes": [], "failed": {}}
     quota = apply_kubelet_defaults(config, kubelet).cpuCFSQuota
-    target = EnforcementTarget(state, read_machine(config), released=True, cfs_quota=quota)
+    is_charged = are_hugepages_charged_as_memory(Path(config.node.root))
+    target = EnforcementTarget(
+        state, read_machine(config), released=True, cfs_quota=quota, hugepages_are_memory=is_charged
+    )
     warnings: list[str] = []
     with connect_to_runtime(config, kubelet) as runtime:
         pins, failed = _write_released_settings(config, _ReleasePass(kubelet, target, access, apply), runtime)

@@ -398,6 +398,27 @@ def beside() -> Any:
     }
 
 
+TOUCH_HUGEPAGES = """\
+import mmap
+pages = mmap.mmap(-1, 96 << 20, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x40000)  # MAP_HUGETLB
+pages[:: 2 << 20] = b"x" * 48
+"""
+
+
+def charged_hugepages() -> Any:
+    """Mount cgroup2 as systemd 259 does, and touch more hugepages than the pod has ordinary memory."""
+    if sh("mount", "-o", "remount,memory_hugetlb_accounting", str(CGROUP))["code"]:
+        return {"supported": False}
+    Path("/proc/sys/vm/nr_hugepages").write_text("64")
+    sh("systemctl", "reload", "pinfold")
+    manifest("router", {}, {"main": {"limits": {"cpu": "100m", "memory": "48Mi", "hugepages-2Mi": "96Mi"}}})
+    until(lambda: pod("router"), "the pod")
+    # above the limit, Linux 6.12 repeats the page fault forever
+    touched = sh("pinfold", "exec", "router", "main", "--", "timeout", "60", "python3", "-c", TOUCH_HUGEPAGES)
+    limit = (scope_of("router", "main").parent / "memory.max").read_text()
+    return {"supported": True, "touched": touched, "limit": int(limit)}
+
+
 def before_reboot() -> Any:
     sh("sync")
     return {"pods": [each for each in allocations() if each["name"] != "gu"], "epoch": status()["epoch"]}
@@ -436,4 +457,4 @@ FIRST = (
 )
 
 if __name__ == "__main__":
-    run_steps(FIRST, [after_reboot])
+    run_steps(FIRST, [after_reboot, charged_hugepages])

@@ -181,3 +181,12 @@ def test_journal_has_decisions_and_no_tracebacks(everything: Seen) -> None:
     assert any(line.startswith("admitted pod=default/db ") for line in lines)
     assert any(line.startswith("hotplug events=") for line in lines)
     assert not any("Traceback" in line for line in lines)
+
+
+def test_a_pod_can_touch_its_hugepages_where_they_count_as_memory(everything: Seen) -> None:
+    seen = step(everything, "charged_hugepages")
+    if seen["supported"]:
+        assert (seen["touched"], seen["limit"]) == ({"code": 0, "said": ""}, (48 + 96) << 20)
+    else:
+        major, minor = map(int, step(everything, "machine")["kernel"].split(".")[:2])
+        assert (major, minor) < (6, 6)

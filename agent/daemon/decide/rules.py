@@ -15,6 +15,7 @@ from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.quantity import Quantity
+from agent.node.cgroups.hugetlb import are_hugepages_charged_as_memory
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import omit_cpus, policy_machine
 from agent.policy.host_isolation import IsolationTarget
@@ -106,12 +107,20 @@ class ConfiguredRules:
         config = self.running_config()
         self._fingerprint = _read_machine_fingerprint(config)
         machine = read_machine(config, hidden_cpus)
-        if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
+        has_new_machine = machine != self.rules.managers.machine or self._has_begun_to_charge_hugepages()
+        if has_new_machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def has_machine_changed(self) -> bool:
-        return _read_machine_fingerprint(self._config) != self._fingerprint
+        return _read_machine_fingerprint(self._config) != self._fingerprint or self._has_begun_to_charge_hugepages()
+
+    def _has_begun_to_charge_hugepages(self) -> bool:
+        """A remount can also end that, but the pages in use stay charged, so it is no reason to lower a limit."""
+        options = self.rules.options
+        if options.manifests is None or options.hugepages_are_memory:  # the list of mounts is long on a Kubernetes node
+            return False
+        return are_hugepages_charged_as_memory(options.root)
 
 
 def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
@@ -179,6 +188,7 @@ def _build_loop_options(config: Config) -> LoopOptions:
         resync_seconds=config.enforcement.periodSeconds,
         strict_pod_quota=config.enforcement.podQuota == "strict",
         cfs_quota=config.cpuCFSQuota,
+        hugepages_are_memory=are_hugepages_charged_as_memory(Path(config.node.root)),
         host_isolation=frozenset(
             part for part in IsolationTarget if isolation is not None and getattr(isolation, part)
         ),

@@ -62,6 +62,7 @@ class LoopOptions:
     resync_seconds: float = 3600.0  # interval between checks of all cgroups
     strict_pod_quota: bool = False
     cfs_quota: bool = True
+    hugepages_are_memory: bool = False  # see `CgroupOptions`
     host_isolation: frozenset[IsolationTarget] = frozenset()
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
     # like `free_hugepages`, but set only if a hugepage shortage rejects pods
@@ -121,6 +122,7 @@ class Snapshot:
             released=self.mode is Mode.RELEASED,
             strict_pod_quota=self.rules.options.strict_pod_quota,
             cfs_quota=self.rules.options.cfs_quota,
+            hugepages_are_memory=self.rules.options.hugepages_are_memory,
             lift_quotas=self.rules.managers.gates.disable_cpu_quota_with_exclusive_cpus,
             allocatable_cpu_millis=self.rules.node.allocatable["cpu"].milli_value(),
             tolerance_bytes=self.rules.tolerance_bytes,

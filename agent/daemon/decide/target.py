@@ -40,6 +40,7 @@ class EnforcementTarget:
     strict_pod_quota: bool = False
     cfs_quota: bool = True  # see `CgroupOptions`
     lift_quotas: bool = True
+    hugepages_are_memory: bool = False
     # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
     allocatable_cpu_millis: int | None = None
     tolerance_bytes: int = 0  # `state.memoryTolerance`
@@ -129,6 +130,7 @@ class EnforcementTarget:
             self.state.policy.reserved_cpus,
             cfs_quota=self.cfs_quota,
             lift_quotas=self.lift_quotas,
+            hugepages_are_memory=self.hugepages_are_memory,
             topology=self.machine.topology,
             overflows=self.overflows,
             isolated=self.machine.isolated,

@@ -1,4 +1,7 @@
-"""Reads the hugepages that a cgroup uses, and restores its hugetlb limits. Source: the kernel's cgroup-v1/hugetlb.rst."""
+"""Reads the hugepages that a cgroup uses and how they are charged, and restores its hugetlb limits.
+
+Sources: the kernel's cgroup-v1/hugetlb.rst, and the mount options in cgroup-v2.rst.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,20 @@ from agent.node.cgroups.hierarchy import Hierarchy
 
 _FILES = KernelCgroupFiles()
 _UNKNOWN_NODE = MAX_NODES
+
+
+def are_hugepages_charged_as_memory(root: Path) -> bool:
+    """Return whether hugepages count against `memory.max`. systemd arranges that from version 259, on Linux 6.6 and later.
+
+    root: the directory with proc/.
+    """
+    options: dict[str, set[str]] = {"cgroup": set(), "cgroup2": set()}
+    with suppress(OSError):  # a captured machine
+        for line in (root / "proc/self/mountinfo").read_text(errors="replace").split("\n"):
+            fields = line.partition(" - ")[2].split(" ")  # the type, the source and the options of the file system
+            if fields[0] in options:
+                options[fields[0]].update(fields[-1].split(","))
+    return "memory_hugetlb_accounting" in options["cgroup2"] and "memory" not in options["cgroup"]
 
 
 def _file_prefix(hierarchy: Hierarchy, group: PurePosixPath, resource: str) -> str:

@@ -10,6 +10,8 @@ A container with exclusive CPUs also keeps the shared CPUs that CRI-O has added,
 Memory nodes: a container is confined to the NUMA nodes of its allocation, unless they cannot hold what it was granted
 (`agent.policy.memorymanager.overflow`).
 
+Memory limits: only manifest pods get them from pinfold. They include the hugepages if the kernel charges those as memory.
+
 Quotas: containers with exclusive CPUs have no CFS quota, because it would throttle them on CPUs that no other
 container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota. The other containers
 of a pod with exclusive CPUs get the limits of `agent.policy.pods.cpu_limits`. During a kubelet's resize, a finite quota
@@ -30,8 +32,9 @@ from agent.model.machine import CPUTopology
 from agent.model.pod import (
     Container,
     Pod,
+    is_hugepages,
 )
-from agent.model.quantity import ZERO
+from agent.model.quantity import ZERO, Quantity
 from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodRecord, nodes_of
 from agent.policy.allocation.shared_cpus import SpecialCPUs, find_pool_with_init_cpus, find_shared_cpus
 from agent.policy.cgroups.kubelet_quotas import (
@@ -57,6 +60,7 @@ from agent.policy.pods.cpu_limits import (
 )
 from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
+from agent.policy.pods.requests import SizingOptions, pod_limits
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
 LoweredLimits = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
@@ -87,6 +91,7 @@ class CgroupOptions:
     # by UID: the kubelet's pods whose sizes may differ from the saved allocated ones, as they were last reported
     resizing: Mapping[str, PodRecord] = field(default_factory=dict)
     is_released: bool = False
+    hugepages_are_memory: bool = False  # cgroup2 is mounted with `memory_hugetlb_accounting`
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +315,7 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
         cpus=cpus or None,
         quota_us=quota_us,
         shares=shares_of(bounds.cpu_request_millis),
-        memory_bytes=_round_down_to_pages(bounds.memory_limit_bytes, options.page_bytes),
+        memory_bytes=_compute_memory_max(bounds.memory_limit_bytes, pod_limits(pod, SizingOptions()), options),
     )
     return Intent(settings, own)
 
@@ -365,12 +370,14 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
     if quota is None:  # without a limit of its own, the container is bound by its pod's cgroup
         quota = find_container_quota(pod, container) if container.resources.limits.get("cpu") else NO_LIMIT
     memory = container.resources.limits.get("memory")
+    # without a limit of its own for a page size, the container may use all such hugepages of its pod
+    limits = {**(pod.resources.limits if pod.resources is not None else {}), **container.resources.limits}
     settings = Settings(
         cpus=base.cpus,
         mems=base.mems,
         quota_us=quota,
         shares=_shares_set_by_kubelet(pod, container),
-        memory_bytes=_round_down_to_pages(memory.value() if memory else None, options.page_bytes),
+        memory_bytes=_compute_memory_max(memory.value() if memory else None, limits, options),
     )
     return Intent(settings, own)
 
@@ -419,8 +426,16 @@ def _shares_set_by_kubelet(pod: Pod, container: Container) -> int:
     return shares_of(kubelet_limit_millis(pod, container) if request is None else request.milli_value())
 
 
-def _round_down_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
-    return NO_LIMIT if limit_bytes is None else limit_bytes // page_bytes * page_bytes
+def _compute_memory_max(memory_bytes: int | None, limits: Mapping[str, Quantity], options: CgroupOptions) -> int:
+    """Return the `memory.max` for a memory limit, in whole pages.
+
+    limits: the limits by resource, from which the hugepages are taken.
+    """
+    if memory_bytes is None:
+        return NO_LIMIT
+    if options.hugepages_are_memory:
+        memory_bytes += sum(limit.value() for name, limit in limits.items() if is_hugepages(name))
+    return memory_bytes // options.page_bytes * options.page_bytes
 
 
 def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, online: CPUSet, nodes: NodeMask) -> Intents:

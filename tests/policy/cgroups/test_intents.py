@@ -60,6 +60,53 @@ def test_memory_limit_is_rounded_down_to_whole_pages() -> None:
     assert desired_settings("web", grants("0"), one).settings.memory_bytes == 244 * 4096
 
 
+def limited(name: str, limits: str, kind=app):
+    return kind(limits, limits, name)
+
+
+@pytest.mark.parametrize(
+    ("one", "expected"),
+    [
+        pytest.param(pod(limited("a", "memory=1Gi hugepages-2Mi=4Gi")), {"pod": 5, "a": 5}, id="one size"),
+        pytest.param(
+            pod(limited("a", "memory=1Gi hugepages-2Mi=2Gi hugepages-1Gi=4Gi"), limited("b", "memory=1Gi")),
+            {"pod": 8, "a": 7, "b": 1},
+            id="two sizes, and a container without any",
+        ),
+        pytest.param(
+            pod(limited("i", "memory=1Gi hugepages-2Mi=4Gi", init), limited("a", "memory=1Gi hugepages-2Mi=2Gi")),
+            {"pod": 5, "i": 5, "a": 3},
+            id="an init container",
+        ),
+        pytest.param(
+            pod(
+                limited("a", "memory=1Gi hugepages-2Mi=1Gi"),
+                limited("b", "memory=1Gi"),
+                app(name="c"),
+                resources=sized("memory=4Gi hugepages-2Mi=2Gi", "memory=4Gi hugepages-2Mi=2Gi"),
+            ),
+            {"pod": 6, "a": 2, "b": 3, "c": None},
+            id="pod-level hugepages",
+        ),
+        pytest.param(pod(limited("a", "cpu=1 hugepages-2Mi=4Gi")), {"pod": None, "a": None}, id="no memory limit"),
+    ],
+)
+def test_memory_limit_includes_the_hugepages_where_the_kernel_charges_them(
+    one: Pod, expected: dict[str, int | None]
+) -> None:
+    charged = replace(OURS, hugepages_are_memory=True)
+    for name, gibibytes in expected.items():
+        limit = desired_settings(name, grants("0-3"), one, charged).settings.memory_bytes
+        assert limit == (NO_LIMIT if gibibytes is None else gibibytes * GIB)
+        of_kubelet = desired_settings(name, grants("0-3"), one, replace(charged, owned=frozenset()))
+        assert of_kubelet.settings.memory_bytes is None
+
+
+def test_memory_limit_excludes_the_hugepages_elsewhere() -> None:
+    one = pod(limited("a", "memory=1Gi hugepages-2Mi=4Gi"))
+    assert [desired_settings(name, grants("0-3"), one).settings.memory_bytes for name in ("pod", "a")] == [GIB, GIB]
+
+
 def test_exclusive_container_has_no_cfs_quota_but_keeps_memory_limit() -> None:
     one = pod(guaranteed("2", name="db"))
     assert desired_settings("db", grants("0,3", db="1-2"), one) == Intent(

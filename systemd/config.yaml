@@ -7,6 +7,7 @@ cpuManagerPolicy: static
 
 # CPUs for system services; they are never allocated exclusively. With SMT, reserve whole cores, such as "0,64".
 # `pinfold topology` shows the SMT siblings. If you reserve an allocated CPU, the pod keeps that CPU until the pod terminates.
+# The agent does not start if a reserved CPU is offline, so remove the SMT siblings from this list before you boot with nosmt.
 reservedSystemCPUs: "0"
 
 # The kubelet's options for the static policy. For example, allocate only whole physical cores.

@@ -163,7 +163,10 @@ class ResizeDraft:
         return result
 
     def plan_nodes(self, held: CPUSet, total: int, container: str = "") -> NodeMask:
-        """Return the NUMA nodes that a cpuset would have after an increase if no hint limited it, for `merged`."""
+        """Return the NUMA nodes that a cpuset would have after an increase if no hint limited it, for `merged`.
+
+        This tries the whole increase. `choose_nodes` alone does not leave room for unpinned pods, and a hint can be binding.
+        """
         may_grow = self.managers.aligned and not self.keeps_cpus and bool(held or self.may_pin)
         if may_grow and total > len(held):
             with suppress(NotEnoughCPUs, SMTAlignmentError):

@@ -16,11 +16,19 @@ class Trade(NamedTuple):
     reason: str
 
 
+_COMPACTNESS = ("sockets of the pod", "sockets", "NUMA nodes of the pod", "NUMA nodes", "caches despite the option")
+
 TRADES = [
     Trade(
         (NEXT_POD + "sockets",),
         (NEXT_POD + "shared cores despite the option",),
         0.1,
         "without the memory group, the next pod is on one socket, which has fewer free cores",
+    ),
+    Trade(
+        ("sockets", "NUMA nodes", "NICs without local CPUs"),
+        tuple(NEXT_POD + name for name in _COMPACTNESS),
+        0.1,
+        "the pod is on fewer NUMA nodes, or beside its NIC, and so takes the room that the next pod had",
     ),
 ]

@@ -30,27 +30,31 @@ class ForPrograms(NamedTuple):
 
     text: str
     for_people: str = ""
+    is_json: bool = False  # the journal then shows `for_people` too, because it would escape every quote
 
 
 def log_event(logger: logging.Logger, level: int, event: str, **fields: object) -> None:
     """Log an event with structured fields. Fields that are None or empty are omitted."""
     facts: dict[str, object] = {}
-    for_people = {}
+    for_people, for_journal = {}, {}
     for key, value in fields.items():
         if isinstance(value, ForPrograms):
-            facts[key], for_people[key] = value
+            facts[key], for_people[key] = value.text, value.for_people
+            if value.is_json:
+                for_journal[key] = value.for_people
         else:
             facts[key] = value
-    logger.log(level, event, extra={"facts": _without_empty_fields(facts), "for_people": for_people})
+    extra = {"facts": _without_empty_fields(facts), "for_people": for_people, "for_journal": for_journal}
+    logger.log(level, event, extra=extra)
 
 
 def _without_empty_fields(fields: dict[str, object]) -> dict[str, object]:
     return {key: value for key, value in fields.items() if value not in (None, "")}
 
 
-def _record_fields(record: logging.LogRecord, *, is_terminal: bool = False) -> dict[str, object]:
-    facts: dict[str, object] = getattr(record, "facts", {})
-    return _without_empty_fields(facts | getattr(record, "for_people", {})) if is_terminal else facts
+def _record_fields(record: logging.LogRecord, replacements: str = "") -> dict[str, object]:
+    """Return a record's fields. `replacements` names the attribute that has other values for this reader."""
+    return _without_empty_fields(getattr(record, "facts", {}) | getattr(record, replacements, {}))
 
 
 def _format_value(value: object) -> str:
@@ -67,7 +71,7 @@ class PlainFormatter(logging.Formatter):
         self._colored = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
     def format(self, record: logging.LogRecord) -> str:
-        fields = _record_fields(record, is_terminal=not self._journal)
+        fields = _record_fields(record, "for_journal" if self._journal else "for_people")
         text = " ".join(
             [
                 visible(record.getMessage()),

@@ -197,5 +197,5 @@ def test_terminal_shows_a_resize_by_its_sizes_and_programs_get_the_event(tmp_pat
     assert (
         PlainFormatter(journal=False).format(record).endswith(f"resize-completed pod=test/pod-web cpu=2->3 cpus={cpus}")
     )
-    for formatter in JSONFormatter(), PlainFormatter(journal=True):
-        assert "Pod resize completed: {" in formatter.format(record)
+    assert PlainFormatter(journal=True).format(record).endswith(f"uid=web cpu=2->3 cpus={cpus}")
+    assert "Pod resize completed: {" in JSONFormatter().format(record)

@@ -222,6 +222,6 @@ class EventRecorder:
             **sizes,
             cpus=cpus,
             reason=decision.reason,
-            message=ForPrograms(decision.message, format_cause(cause)),
+            message=ForPrograms(decision.message, format_cause(cause), is_json=decision.before is not None),
             hint=decision.hint,
         )

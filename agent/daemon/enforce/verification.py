@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from agent.daemon.decide.state import Snapshot
@@ -19,6 +19,7 @@ from agent.policy.cgroups.verification import (
     apply_grace_period,
 )
 
+PIN_COMMAND_SECONDS = 90.0  # how long `pinfold pin` waits for systemd to load its drop-in
 _log = logging.getLogger("pinfold")
 
 
@@ -26,9 +27,13 @@ class ContainerVerifier:
     """Determines whether each container's allocation is enforced, based on the latest cgroup check.
 
     Used only by the reconcile loop.
+
+    clock: returns monotonic seconds.
     """
 
-    def __init__(self, enforcement: Enforcement) -> None:
+    def __init__(self, enforcement: Enforcement, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._changing_since: Mapping[ContainerCgroup, float] = {}  # the failures that a running command may explain
         self._enforcement = enforcement
         self._missing_since: Mapping[ContainerCgroup, float] = {}
         self._inputs: object = None  # the inputs from which `verification` was computed
@@ -44,14 +49,14 @@ class ContainerVerifier:
         pods = snapshot.state.pods
         pins = self._enforcement.slices.health if self._enforcement.slices is not None else self.verification.pins
         inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers, pins)
-        if self._disabled or (inputs == self._inputs and not self._missing_since):
+        if self._disabled or (inputs == self._inputs and not self._missing_since and not self._changing_since):
             return
         self._inputs = inputs
         found = {**dict.fromkeys(self._enforcement.running_containers, UNCHECKED), **self._enforcement.verdicts}
         verdicts, self._missing_since = apply_grace_period(
             {key: each for key, each in found.items() if key.pod in pods},
             self._missing_since,
-            time.monotonic(),
+            self._clock(),
             snapshot.rules.options.resync_seconds,
             {uid for uid, record in pods.items() if record.source in unreachable_sources}
             if unreachable_sources
@@ -61,7 +66,15 @@ class ContainerVerifier:
         self.verification = replace(NodeVerification.from_verdicts(verdicts), pins=pins)
 
     def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
+        now = self._clock()
+        self._changing_since = {
+            key: self._changing_since.get(key, now)
+            for key, each in verdicts.items()
+            if each.may_be_changing and key not in self._logged
+        }
+        unsettled = {key for key, since in self._changing_since.items() if now - since < PIN_COMMAND_SECONDS}
         failing = frozenset(key for key, each in verdicts.items() if each.outcome is EnforcementStatus.NOT_APPLIED)
+        failing -= unsettled
         for key in sorted(failing ^ self._logged, key=str):
             if key in verdicts:
                 verdict = verdicts[key]

@@ -313,7 +313,9 @@ class WorkloadSlices:
             self._bus.get_unit_property(service, "Service", name) for name in ("Slice", "KillMode")
         )
         problem = describe_service_outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
-        return ContainerTaskLocation(TaskLocation.ELSEWHERE, path, problem=problem)
+        return ContainerTaskLocation(
+            TaskLocation.ELSEWHERE, path, problem=problem, may_be_changing=configured != group.name
+        )
 
     def _pod_uids_of_slices(self, units: Iterable[str]) -> Iterator[str]:
         return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.slice_path(uid).name == unit)

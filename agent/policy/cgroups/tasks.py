@@ -41,6 +41,7 @@ class ContainerTaskLocation:
     seen: Observed | None = None  # the settings of the tasks' cgroup; None if that cgroup has no cpuset
     error: str = ""  # with UNREADABLE
     problem: str = ""  # why the tasks are not pinned, regardless of the container's cgroup settings
+    may_be_changing: bool = False  # `pinfold pin` and `unpin` cause this problem themselves, until they have finished
 
     @property
     def is_managed(self) -> bool:

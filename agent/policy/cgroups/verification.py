@@ -41,6 +41,7 @@ class ContainerVerdict:
     outcome: EnforcementStatus
     reason: str = ""
     may_have_exited: bool = False  # the tasks may be missing because the container exited after its last status update
+    may_be_changing: bool = False  # see `ContainerTaskLocation`
 
 
 BACKEND_NONE = "enforcement.backend is none"
@@ -137,7 +138,7 @@ def verify_container(
             EnforcementStatus.NOT_APPLIED, "the shared pool is empty, so the container keeps its previous CPUs"
         )
     if tasks.problem:
-        return ContainerVerdict(EnforcementStatus.NOT_APPLIED, tasks.problem)
+        return ContainerVerdict(EnforcementStatus.NOT_APPLIED, tasks.problem, may_be_changing=tasks.may_be_changing)
     if tasks.is_managed:
         return _verify_managed_cgroup(key, tasks, intents, observed, errors)
     if tasks.place is TaskLocation.UNREADABLE:
@@ -259,7 +260,8 @@ def describe_service_outside_slice(
     kill_mode: the service's `KillMode=` setting. systemd reuses the old cgroup as long as any process is left in it.
     """
     if configured_slice != expected_slice:
-        remedy = f"see `systemctl cat {shlex.quote(service)}`, remove any other Slice=, and run `pinfold pin` again"
+        quoted = shlex.quote(service)
+        remedy = f"see `systemctl cat {quoted}`, remove any other Slice=, and run `pinfold pin {quoted}`"
         return f"{service} has Slice={configured_slice}, not {expected_slice}; {remedy}"
     if not path:
         return (

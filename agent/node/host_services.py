@@ -11,6 +11,7 @@ The drop-ins therefore reset the affinity of container runtimes to all CPUs.
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -143,7 +144,17 @@ def apply_drop_in_changes(changes: Iterable[FileChange], files: FileOps | None =
             elif change.verb is not FileAction.KEEP:
                 _write_drop_in(change.path, change.content, files)
         except OSError as error:
-            raise HostServicesError(f"{change.path}: {error.strerror}") from error
+            raise HostServicesError(
+                f"{change.path}: {error.strerror}", hint=_advise_on_write(change.path, error)
+            ) from error
+
+
+def _advise_on_write(path: Path, error: OSError) -> str:
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return f"free up space on the file system of {path.parent}, then run the command again"
+    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+        return f"run as root, with {path.parent} writable"
+    return "fix the error above, then run the command again; dmesg shows the errors of a disk"
 
 
 def _read_drop_in(path: Path, marker: str) -> str | None:

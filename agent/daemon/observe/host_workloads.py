@@ -20,10 +20,9 @@ from agent.errors import AgentError
 from agent.formats.workloads.manifests import decode_manifests
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.cpuset import format_list
-from agent.model.derived import without_key
 from agent.model.pod import MEMORY, Pod
-from agent.model.problems import Problem, advise
-from agent.model.state import PodPhase, PodRecord, ResizeState, nodes_of
+from agent.model.problems import Problem, ProblemKind, advise
+from agent.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
@@ -294,7 +293,13 @@ def confirm_pod_pinned(
         failure = f"the allocation of pod {name} is not applied to {slices.slice_path(pod.uid).name}"
     else:
         return
-    raise AgentError(
-        "; ".join((failure, *problems)),
-        hint="run `pinfold status` to check whether the node is paused, which stops new allocations",
-    )
+    raise AgentError("; ".join((failure, *problems)), hint=_advise_on_failed_pin(state_manager.mode, problems))
+
+
+def _advise_on_failed_pin(mode: Mode, problems: Sequence[Problem]) -> str:
+    for problem in problems:
+        if problem.kind is ProblemKind.NOT_READY and problem.remedy:
+            return f"{problem.remedy}; run the command again when `pinfold status` shows `ready`"
+    if mode is not Mode.RUNNING:
+        return PAUSED_HINT
+    return "see `pinfold status` and `journalctl -u pinfold` for the cause, then run the command again"

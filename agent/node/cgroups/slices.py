@@ -128,6 +128,8 @@ class WorkloadSlices:
             try:
                 # An existing cgroup does not mean that the slice is active: setting a property also creates the cgroup.
                 if self._bus is not None and (is_new or known.get(uid) != unset):
+                    if settings.mems is None and not is_new:
+                        self._allow_all_memory_nodes(group)
                     self._bus.set_properties(group.name, (*unset, *(properties_of(settings) if is_new else ())))
                     self._bus.start(group.name)
                     wait_for_unit(partial(self._hierarchy.exists, group), group.name)
@@ -135,6 +137,13 @@ class WorkloadSlices:
             except CgroupError as error:
                 faults[key] = error
         return faults
+
+    def _allow_all_memory_nodes(self, group: PurePosixPath) -> None:
+        """Widen the slice of a pin whose memory is no longer pinned. Before Linux 7.0, a cpuset in use cannot be cleared."""
+        if (own := self._read_settings(group)) is not None and own.mems:
+            _, all_nodes = self._hierarchy.read_effective_cpuset(self._root)
+            if own.mems != all_nodes:
+                self._hierarchy.write(group, Settings(mems=all_nodes))
 
     def remove_unused_slices(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
         """Remove unused systemd slices and their persistent properties, and return any errors by cgroup.

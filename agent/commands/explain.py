@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,13 @@ from agent.commands.explain_interference import add_interference_findings
 from agent.commands.explain_offline import open_offline_node
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
 from agent.commands.output import add_output_option, join_paragraphs, print_line, print_result, terminal_width
-from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
+from agent.commands.pods import (
+    MAX_FILE_BYTES,
+    add_filename_option,
+    is_file_argument,
+    list_pin_names,
+    read_manifest_files,
+)
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.display.table import Tone, toned
@@ -99,10 +106,10 @@ def command(
 ) -> int:
     """Show whether pods would be admitted, where they would be placed, or why they are rejected.
 
-    POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
-    node. Every pod template in a manifest is checked, also in a custom resource such as a RayCluster; objects without pods are
-    skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent is needed.
-    For a workload, the result says how many of its replicas fit.
+    POD is a manifest file, a directory of manifests, - for standard input, or the name of a pod, pinned service or pinned
+    container on this node. Every pod template in a manifest is checked, also in a custom resource such as a RayCluster; objects
+    without pods are skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent
+    is needed. For a workload, the result says how many of its replicas fit.
     Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
     For a pod on this node, the first line has its state: admitted, rejected, waiting, unplaced, degraded, or that of its resize.
@@ -221,10 +228,20 @@ def _explain_via_agent(
             for name in filter(found.__contains__, files[subject]):
                 yield from _explain_manifest_file(client, node, name, found[name])
         else:
-            name = subject if namespace is None else full_names(subject, namespace)[0]
-            yield from (
-                add_interference_findings(client, each) for each in client.call("explain", {"pod": name})["pods"]
-            )
+            yield from (add_interference_findings(client, each) for each in _explain_pod(client, subject, namespace))
+
+
+def _explain_pod(client: ControlClient, name: str, namespace: str | None) -> Sequence[Mapping[str, Any]]:
+    """Return the agent's explanation of the pod, the pinned service or the pinned container with this name."""
+    errors = []
+    for each in chain([name if namespace is None else full_names(name, namespace)[0]], list_pin_names(name, namespace)):
+        try:
+            return list(client.call("explain", {"pod": each})["pods"])
+        except RemoteError as error:
+            if error.kind != "UnknownPodError":
+                raise
+            errors.append(error)
+    raise errors[0]
 
 
 def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -11,7 +13,7 @@ import click
 
 from agent.commands.output import print_line
 from agent.display.table import Tone, toned
-from agent.errors import BadInputError
+from agent.errors import AgentError, BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.workloads.pod_names import KINDS, full_names, similar_pod
 from agent.model.plurals import replace_cores_with_cpus
@@ -19,6 +21,7 @@ from agent.model.problems import Problem, explain_missing_pod
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
+SYSTEMD_ROOT = Path("/")  # contains the sockets of the systemd that resolves the aliases of units
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -38,7 +41,7 @@ def resolve_pod_name(
 ) -> str:
     """Return the known "NAMESPACE/NAME" that a pod argument means. Raises NoSuchPodError."""
     candidates = full_names(name, namespace)
-    for each in candidates:
+    for each in chain(candidates, list_pin_names(name, namespace)):
         if each in known_names:
             return each
     known_names = known_names.union(*(problem.pods for problem in problems))
@@ -47,6 +50,19 @@ def resolve_pod_name(
         f"pod {candidates[-1]} not found {where}{explain_missing_pod(problems, candidates)}",
         hint=similar_pod(candidates[-1], known_names) or None,
     )
+
+
+def list_pin_names(name: str, namespace: str | None) -> Iterator[str]:
+    """Yield the "NAMESPACE/NAME" of each pod that `pinfold pin NAME` can have made. systemd is asked only for the last one."""
+    if namespace not in (None, "default"):
+        return
+    from agent.node.cgroups.systemd import SystemdBus  # slow, and rarely needed
+    from agent.node.services import normalize_service_name, resolve_service_alias
+    from agent.policy.pods.host_workloads import pod_name
+
+    yield f"default/{pod_name(name)}"
+    with suppress(AgentError):  # no service can have this name, or systemd does not answer
+        yield f"default/{pod_name(resolve_service_alias(SystemdBus(SYSTEMD_ROOT), normalize_service_name(name)))}"
 
 
 def format_problems(problems: Iterable[str]) -> Iterator[str]:

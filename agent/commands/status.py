@@ -49,6 +49,7 @@ from agent.formats.status_types import (
     PodIdentity,
     PodNote,
     Status,
+    get_idle_state,
     get_note,
 )
 from agent.formats.stored.evictions import describe_pending_starts
@@ -111,7 +112,8 @@ def command(
 ) -> int:
     """Show the CPUs and memory allocated to each pod, the free resources, and rejected pods with the reason.
 
-    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown.
+    POD is NAME, pod/NAME or NAMESPACE/NAME, or the name of a pinned service or container. If it is omitted, all pods are shown.
+    The STATUS of a pin without a process is stopped, or failed if its unit has failed.
 
     The KERNEL column shows whether the kernel enforces a running container's CPUs, memory nodes and CFS quota: applied, not
     applied or unknown. The INTERFERENCE column shows whether other tasks used its exclusive CPUs during the last minute;
@@ -382,6 +384,8 @@ def _rank_dispensable_columns(rows: Sequence[Mapping[str, str | Cell]]) -> list[
 def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
     for pod in status["pods"]:
         name = _format_namespaced_name(pod)
+        if (unit := pod.get("unit")) and unit != f"{pod['name']}.service":
+            yield f"{name} pins {unit}"
         words: Mapping[PodNote, str] = {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}
         for mark, word in words.items():
             if note := get_note(pod, mark):
@@ -470,6 +474,7 @@ def _build_pod_table_rows(
 ) -> Iterator[dict[str, str | Cell]]:
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
     marked = next((word for mark, word in POD_MARKS.items() if get_note(pod, mark) and mark not in _KERNEL_MARKS), "")
+    marked = get_idle_state(pod) or marked
     since = pod.get("admittedSeconds")
     for part in _list_pod_and_container_allocations(pod):
         cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")

@@ -210,7 +210,9 @@ class OptionalPodFields(TypedDict, total=False):
 
     waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
     claimedDevices: Annotated[list[ClaimedDeviceEntry], "The devices of its [claims](claims.md)."]
-    memoryNotPinned: Annotated[str, "Why it must be recreated to get pinned memory."]
+    unit: Annotated[str, "The service of a [pin](pins.md)."]
+    workloadState: Annotated[str, "`running`, `stopped` or `failed`, for the service or container of a pin."]
+    memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
     splitInMemoryGroup: Annotated[
         str, "How its [CPUs are split](../concepts/pinned-memory.md#cpus-that-are-split-in-a-memory-group)."
     ]
@@ -360,6 +362,12 @@ class Status(ProblemFields):
     ]
     nri: NotRequired[Annotated[NRIEntry, "The connection to the runtime, with `enforcement.nri`."]]
     agent: NotRequired[Annotated[AgentEntry, "The agent's process."]]
+
+
+def get_idle_state(pod: PodEntry) -> str:
+    """Return "stopped" or "failed" for a pin without a process, whose `phase` does not show that; otherwise ""."""
+    state = pod.get("workloadState", "running")
+    return "" if state == "running" else state
 
 
 def get_note(pod: PodEntry, key: PodNote) -> str:

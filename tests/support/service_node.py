@@ -100,6 +100,9 @@ class Node:
             case "Reload":
                 drop_ins = [each.read_text().rpartition("=")[2].strip() for each in self.host.units.glob("db.*/*")]
                 self.db["Slice"] = self.overriding_slice or next(iter(drop_ins), "system.slice")
+                for path in self.host.units.glob("*.service.d/*"):
+                    if (other := self.others.get(path.parent.stem.replace("@.", "@pinfold."))) is not None:
+                        other["Slice"] = path.read_text().rpartition("=")[2].strip()
             case "SetUnitProperties" if body[0] != ROOT.name:
                 if not body[1] and (cpus := dict(body[2]).get("AllowedCPUs")):
                     (self.saved / f"{body[0]}.d").mkdir(parents=True, exist_ok=True)

@@ -15,7 +15,7 @@ from agent.display.page.parts import (
     render_highlight_attributes,
     render_search_attributes,
 )
-from agent.formats.status_types import BlockEntry, ContainerEntry, PodEntry, Status, get_note
+from agent.formats.status_types import BlockEntry, ContainerEntry, PodEntry, Status, get_idle_state, get_note
 from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
@@ -170,7 +170,7 @@ def _render_badges(pod: PodEntry) -> Iterator[str]:
     if {each["enforcement"] for each in pod["containers"]} - {None} == {"applied"}:
         yield _render_badge("good", "applied", "the kernel enforces the allocation")
     else:
-        yield f'<span class="soft">{safe(pod["phase"])}</span>'
+        yield f'<span class="soft">{safe(get_idle_state(pod) or pod["phase"])}</span>'
 
 
 def _render_badge(tone: str, text: str, explanation: str) -> str:

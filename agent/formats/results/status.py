@@ -48,6 +48,7 @@ from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.cpu_limits import describe_lowered_limits
+from agent.policy.pods.host_workloads import is_host_workload, systemd_service_for_pod
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.reconcile.observation import Refused
@@ -100,6 +101,10 @@ def encode_status(
         optional = OptionalPodFields()
         if uid in held:
             optional["waiting"] = _HELD
+        if service := is_host_workload(uid) and systemd_service_for_pod(record.pod):
+            optional["unit"] = service
+        if workload_state := verification.find_workload_state(record.pod):
+            optional["workloadState"] = str(workload_state)
         if uid in devices.claims:
             optional["claimedDevices"] = encode_claimed_devices(devices.claims[uid].devices)
         if advice := describe_unpinned_memory(managers, record, state.grants):

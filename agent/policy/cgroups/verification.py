@@ -23,7 +23,9 @@ from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Set
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.differences import Reason
-from agent.policy.pods.pin_health import PinHealth
+from agent.policy.pods.host_workloads import is_host_workload, systemd_service_for_pod
+from agent.policy.pods.pin_commands import format_unpin_command
+from agent.policy.pods.pin_health import PinHealth, WorkloadState
 
 
 class EnforcementStatus(StrEnum):
@@ -97,7 +99,22 @@ class NodeVerification:
         node = self.not_enforced_reason(paused=paused, released=released)
         verdicts = self.by_pod.get(pod.uid, {}).items()
         own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
-        return (*([f"not enforced: {node}"] if node else []), *own, *self.pins.notes(pod.uid))
+        notes = [*([f"not enforced: {node}"] if node else []), *own, *self.pins.notes(pod.uid)]
+        if self.find_workload_state(pod) is WorkloadState.STOPPED:
+            workload = systemd_service_for_pod(pod) or f"container {pod.name}"
+            notes.append(
+                f"{workload} is stopped, and keeps its allocation; to release that, run `{format_unpin_command(pod)}`"
+            )
+        return tuple(notes)
+
+    def find_workload_state(self, pod: Pod) -> WorkloadState | None:
+        """Return the state of an admitted pin's service or container; None for another pod, or without cgroup access."""
+        if self.disabled or not is_host_workload(pod.uid):
+            return None
+        if pod.uid in self.by_pod:
+            return WorkloadState.RUNNING
+        reading = self.pins.readings.get(pod.uid)
+        return WorkloadState.FAILED if reading is not None and reading.failure else WorkloadState.STOPPED
 
     def not_enforced_reason(self, *, paused: bool, released: bool) -> str:
         """Return why allocations are not enforced on this node, or "" if they are enforced.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 
 from agent.model.cpuset import NodeMask
 from agent.model.plurals import format_count, format_numa_nodes
@@ -12,8 +13,17 @@ from agent.model.pod import MEMORY, Pod
 from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.quantity import Quantity
 from agent.policy.pods.host_workloads import systemd_service_for_pod
+from agent.policy.pods.pin_commands import format_pin_command
 
 OOM_PROBLEM_SECONDS = 3600.0  # how long an OOM kill is a problem, unless the pin's memory limit changes
+
+
+class WorkloadState(StrEnum):
+    """Whether a pin's service or container has a process. The values are part of `status -o json`."""
+
+    RUNNING = "running"
+    STOPPED = "stopped"
+    FAILED = "failed"  # it has none, and systemd shows its unit as failed
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +53,11 @@ class PinReading:
                 ProblemKind.MEMORY,
                 [self.pod.namespaced_name],
             )
-        service, limit = systemd_service_for_pod(self.pod), self.memory_limit
-        name = shlex.quote(service) if service else f"--container {self.pod.name}"
+        limit = self.memory_limit
         remedy = (
             "it has no --memory, so check the workload's own limits and the host's free memory"
             if limit is None
-            else f"its memory limit is {limit}; to raise it, run `pinfold pin {name} --memory SIZE`"
+            else f"its memory limit is {limit}; to raise it, run `{format_pin_command(self.pod, '--memory SIZE')}`"
         )
         return advise(kills, remedy, ProblemKind.MEMORY, [self.pod.namespaced_name])
 

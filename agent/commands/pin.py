@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
@@ -18,7 +18,7 @@ from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_socket_option, select_agent_to_change
 from agent.commands.output import print_line
 from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
-from agent.display.table import describe_granted
+from agent.commands.pin_result import describe_cpus, describe_memory, describe_next_step
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
 from agent.formats.protocols.unit_files import unit_cgroup
@@ -27,7 +27,7 @@ from agent.formats.status_types import PodEntry
 from agent.formats.workloads.manifests import decode_manifests
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import MAX_CPUS, CPUSet
-from agent.model.plurals import format_count, format_cpus, format_numa_nodes
+from agent.model.plurals import format_count, format_numa_nodes
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
 from agent.model.problems import ProblemKind
 from agent.model.quantity import Quantity, QuantityError
@@ -51,13 +51,13 @@ from agent.policy.pods.host_workloads import (
     CONTAINER,
     UNIT_ANNOTATION,
     is_host_workload,
-    is_template,
     manifest_name,
     pod_name,
     pod_uid,
     systemd_service_for_pod,
 )
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
+from agent.policy.pods.pin_commands import format_restart_command
 from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
 _SYSTEMD_TIMEOUT_SECONDS = 90.0  # daemon-reload can be slow on a busy machine
@@ -137,7 +137,7 @@ _container_option = click.option(
     "--memory",
     metavar="SIZE",
     callback=_parse_quantity,
-    help="Hard memory limit, such as 512Mi or 4Gi. Required only by the Static memory policy.",
+    help="Hard memory limit, such as 512Mi or 4Gi. The Static memory policy requires it, and pins that amount to NUMA nodes.",
 )
 @click.option(
     "--queue", metavar="NAME", callback=_parse_queue, help="The queue to charge. An empty name removes the queue."
@@ -189,7 +189,14 @@ def pin(
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
     clients = _create_host_clients(select_agent_to_change(socket))
     for line in pin_workload(
-        clients, name, sizes, container=container, queue=queue, preemptible=preemptible, preferences=preferences
+        clients,
+        name,
+        sizes,
+        container=container,
+        queue=queue,
+        preemptible=preemptible,
+        preferences=preferences,
+        announce=print_line,
     ):
         print_line(line)
     return 0
@@ -229,10 +236,12 @@ def pin_workload(
     queue: str | None = None,
     preemptible: bool | None = None,
     preferences: CPUPreferences | None = None,
+    announce: Callable[[str], None] = lambda line: None,
 ) -> list[str]:
     """Pin or resize a workload, and return the lines to print.
 
     queue, preemptible, preferences: None keeps the earlier value. An empty queue removes it.
+    announce: prints a line before anything is changed.
     Raises AgentError on failure, after rolling back the changed files.
     """
     clients.agent.call("pin-slice", {})  # fail early if the node does not support pinning
@@ -247,10 +256,12 @@ def pin_workload(
     before = _read_pinned_pod(path, service)
     if before is None and _fetch_pod_status(clients, pod) is not None:
         _check_manifest_is_readable(path)
-    limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
+    limits_before = before.containers[0].resources.limits if before else {}
+    limits = {**limits_before, **resource_limits}
     node_before = clients.agent.fetch_status()
     pins_memory = node_before["policy"]["memoryManagerPolicy"] == "Static"
-    _check_required_resources(limits, pins_memory=pins_memory)
+    is_changed = limits != limits_before or preferences is not None
+    _check_required_resources(limits, needs_memory=pins_memory and is_changed)
     if MEMORY in limits and limits[MEMORY].number <= 0:
         raise BadInputError(f"{path} has a memory limit of {limits[MEMORY]}", hint="pass --memory, or correct the file")
     labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
@@ -270,8 +281,17 @@ def pin_workload(
     if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
         hint = "; ".join(filter(None, (preview["hint"], preview.get("queue", {}).get("noReclaim"))))
         raise PinRejectedError(f"pod default/{pod} does not fit: {format_cause(preview['message'])}", hint=hint or None)
-    if pins_memory and answer.get("predictsNodes"):
-        _check_numa_nodes(clients, service, unit, text, limits[MEMORY].value())
+    request = {"manifest": text, "uid": pod_uid(pod), "given": sorted(resource_limits)}
+    if answer.get("predictsNodes"):
+        prediction = clients.agent.call("pin-nodes", request)
+        # Once the manifest is written, the agent may resize the CPUs before it learns what else the command was given.
+        if (rejection := prediction.get("rejection")) and not holders:
+            raise PinRejectedError(f"pod default/{pod} was rejected: {rejection['message']}", hint=rejection["hint"])
+        if MEMORY in limits:
+            _check_numa_nodes(clients, service, unit, prediction, limits[MEMORY].value())
+    if service and MEMORY in limits and MEMORY not in limits_before:
+        for notice in services.describe_oom_policy(clients.systemd, service):
+            announce(notice)
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
     if MEMORY in limits and may_fit and answer.get("preparesMemory"):
         _wait_for_agent(clients, pod, "pin-memory", {"pod": pod, "bytes": limits[MEMORY].value()})
@@ -294,12 +314,12 @@ def pin_workload(
         # A service must not start in a slice without CPUs, so a new pod is admitted first. Any other is changed last,
         # because a rollback cannot always return its CPUs.
         if not is_admitted:
-            _apply_manifest(clients, pod, path, text, undo)
+            _apply_manifest(clients, pod, path, request, undo)
         is_reloaded = set_slice(undo)
         if is_admitted:
-            _apply_manifest(clients, pod, path, text, undo)
+            _apply_manifest(clients, pod, path, request, undo)
         elif is_reloaded:
-            _wait_for_agent(clients, pod, "pin-confirm", {"manifest": text})
+            _wait_for_agent(clients, pod, "pin-confirm", request)
         status = _fetch_pod_status(clients, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
@@ -330,21 +350,23 @@ def pin_workload(
         )
     for own in decode_manifests(text.encode(), str(path)).pods:
         displaced += describe_eviction(clients.systemd, own.pod, _read_other_pins(path))
+    subject, nodes = service or f"container {name}", _read_memory_nodes(clients, unit)
     return [
-        *_format_pin_result(service or f"container {name}", service, unit, status),
+        *describe_cpus(subject, status, limits[CPU]),
+        *describe_memory(status, limits.get(MEMORY), nodes, node_before, node),
+        describe_next_step(service, unit, status),
         *displaced,
         *conflicts,
         *warnings,
     ]
 
 
-def _check_required_resources(limits: Mapping[str, Quantity], *, pins_memory: bool) -> None:
+def _check_required_resources(limits: Mapping[str, Quantity], *, needs_memory: bool) -> None:
     if CPU not in limits:
         raise BadInputError("missing --cpu", hint="the first `pinfold pin` of a workload needs --cpu")
-    if MEMORY not in limits and pins_memory:
-        raise BadInputError(
-            "missing --memory", hint="memoryManagerPolicy is Static, which needs the size to allocate NUMA-local memory"
-        )
+    if MEMORY not in limits and needs_memory:
+        hint = "add a limit above the workload's peak usage, such as --memory 4Gi; memoryManagerPolicy Static pins that amount"
+        raise BadInputError("missing --memory", hint=hint)
 
 
 def _check_settings(
@@ -367,9 +389,13 @@ def _check_settings(
     return warnings
 
 
-def _check_numa_nodes(clients: HostClients, service: str, slice_name: str, manifest: str, limit_bytes: int) -> None:
-    """Raise PinRejectedError if a manifest would move a running workload to NUMA nodes that cannot hold it."""
-    answer = clients.agent.call("pin-nodes", {"manifest": manifest})
+def _check_numa_nodes(
+    clients: HostClients, service: str, slice_name: str, answer: Mapping[str, Any], limit_bytes: int
+) -> None:
+    """Raise PinRejectedError if a manifest would move a running workload to NUMA nodes that cannot hold it.
+
+    answer: the agent's response to `pin-nodes`.
+    """
     nodes = CPUSet.parse(answer["nodes"]).mask
     if not nodes:
         return
@@ -387,6 +413,13 @@ def _check_numa_nodes(clients: HostClients, service: str, slice_name: str, manif
             )
 
 
+def _read_memory_nodes(clients: HostClients, slice_name: str) -> CPUSet:
+    """Return the NUMA nodes to which the kernel confines a slice; none if it has no cpuset."""
+    with suppress(OSError):
+        return CPUSet.parse((clients.cgroups / unit_cgroup(slice_name, "") / "cpuset.mems").read_text())
+    return CPUSet()
+
+
 def _read_other_pins(path: Path) -> list[Pod]:
     """Return the pins whose manifests are beside this one."""
     others = []
@@ -397,10 +430,10 @@ def _read_other_pins(path: Path) -> list[Pod]:
     return others
 
 
-def _apply_manifest(clients: HostClients, pod: str, path: Path, manifest: str, undo: ExitStack) -> None:
-    """Write the manifest, and wait until the agent has applied it. Raises AgentError if it does not."""
-    _replace_file_with_rollback(path, manifest, undo)
-    _wait_for_agent(clients, pod, "pin-confirm", {"manifest": manifest})
+def _apply_manifest(clients: HostClients, pod: str, path: Path, request: Mapping[str, Any], undo: ExitStack) -> None:
+    """Write the request's manifest, and wait until the agent has applied it. Raises AgentError if it does not."""
+    _replace_file_with_rollback(path, request["manifest"], undo)
+    _wait_for_agent(clients, pod, "pin-confirm", request)
 
 
 def _wait_for_agent(clients: HostClients, pod: str, method: str, params: Mapping[str, Any]) -> None:
@@ -450,7 +483,7 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
             return [f"{subject} is unpinned, and its CPUs are released", *returned]
         if returned:
             return [f"{subject} is unpinned; its eviction is still stopping it", *returned]
-    step = f"run `{_format_restart_command(service)}`" if service else "recreate the container without --cgroup-parent"
+    step = f"run `{format_restart_command(service)}`" if service else "recreate the container without --cgroup-parent"
     lines = [f"{subject} is unpinned; its CPUs stay allocated until it stops", f"To release the CPUs, {step}"]
     with suppress(SystemdError):
         if service and clients.systemd.version() < _KEEPS_LIMITS_VERSION:
@@ -482,12 +515,6 @@ def _is_admitted(clients: HostClients, pod: str, *, default: bool) -> bool:
         return pod_uid(pod) in _fetch_admitted_pods(clients)
     except AgentNotRunningError:
         return default
-
-
-def _format_restart_command(service: str) -> str:
-    if is_template(service):  # an instance cannot be restarted without its connection
-        return f"systemctl stop {shlex.quote(service.replace('@', '@*'))}"
-    return f"systemctl restart {shlex.quote(service)}"
 
 
 def _resolve_manifest_path(clients: HostClients, pod: str) -> Path:
@@ -611,23 +638,3 @@ def _request_reconcile(clients: HostClients) -> None:
     with suppress(AgentError):  # do not mask the error that caused the rollback
         for _ in range(2):  # an edit other than a resize counts once the agent has read it twice
             clients.agent.call("look", {})
-
-
-def _format_pin_result(subject: str, service: str, slice_name: str, status: PodEntry) -> Iterator[str]:
-    container = status["containers"][0]
-    kind = "shared" if container["isolation"] == "host" else "exclusive"
-    yield f"{subject}: {kind} {format_cpus(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"
-    if granted := status.get("cpuPreferences"):
-        yield f"CPU preferences: {describe_granted(granted, CPUSet.parse(container.get('idleCpus', '')))}"
-    if status["notPinned"]:
-        yield f"No exclusive CPUs: {status['notPinned']}"
-    if container["enforcement"] == "applied":
-        yield "The workload is now running on these CPUs"
-    elif container["enforcement"]:
-        yield f"Not applied yet: {container['enforcementReason']}"
-    elif is_template(service):
-        yield "The instances of all new connections will share these CPUs"
-    elif service:
-        yield f"The service has no running process; to start it, run `{_format_restart_command(service)}`"
-    else:
-        yield f"Start the container with --cgroup-parent={slice_name}"

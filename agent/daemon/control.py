@@ -134,9 +134,10 @@ class ControlMethods:
             case "pin-memory":
                 return {"reclaiming": not self._prepare_memory_limit(params)}
             case "pin-nodes":
-                return describe_memory_destination(str(params.get("manifest", "")), self.state_manager)
+                given = _parse_given_resources(method, params)
+                return describe_memory_destination(str(params.get("manifest", "")), self.state_manager, given)
             case "pin-confirm":
-                with self.pins.without_grace_period():
+                with self.pins.serving_command({str(params.get("uid")): _parse_given_resources(method, params)}):
                     return {"reclaiming": not self._confirm_pin(str(params.get("manifest", "")))}
             case _ if method == PREPARE:
                 return self._prepare_exec(ExecRequest.decode(params)).encode()
@@ -410,6 +411,14 @@ def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, is_r
         given = repr(value)[:40] if name in params else "nothing"
         raise ControlRequestError(f"{method} requires {name} to be true or false, not {given}")
     return value
+
+
+def _parse_given_resources(method: str, params: Mapping[str, Any]) -> Sequence[str]:
+    """Return the resources that `pinfold pin` was given. Older commands do not send them. Raises ControlRequestError."""
+    given = params.get("given", [])
+    if not isinstance(given, list):
+        raise ControlRequestError(f"{method} requires given to be a list of resources, not {repr(given)[:40]}")
+    return given
 
 
 def encode_cgroup_write(write: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:

@@ -230,6 +230,16 @@ def check_realtime_policy(bus: SystemdBus, service: str, forbids_realtime: Calla
         )
 
 
+def describe_oom_policy(bus: SystemdBus, service: str) -> Iterator[str]:
+    """Yield a notice if one OOM kill would end all processes of the service (systemd.service(5)). Raises SystemdError."""
+    policy = bus.get_unit_property(loadable_unit(service), "Service", "OOMPolicy")
+    if policy in ("stop", "kill"):
+        yield (
+            f"Note: {service} has OOMPolicy={policy}, so one OOM kill at the memory limit stops the whole service; to keep its "
+            f"other processes running, add OOMPolicy=continue under [Service] with `systemctl edit {shlex.quote(service)}`"
+        )
+
+
 def check_limits(bus: SystemdBus, service: str, target_slice: str, size: Size, total: Size) -> None:
     """Raise ServiceError if a limit would keep the workload below its allocation, or if pinning would bypass a limit.
 

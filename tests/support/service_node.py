@@ -52,6 +52,7 @@ SERVICE = {
     "WorkingDirectory": "",
     "Result": "success",
     "KillMode": "control-group",
+    "OOMPolicy": "stop",
     "Slice": "system.slice",
     "ControlGroup": "",
     "MainPID": 0,
@@ -81,6 +82,7 @@ class Node:
         agent = ControlClient(folder / "control.sock")
         self.host = HostClients(agent, self.bus, folder / "system", lambda: False, self.kernel.root, self.affinities)
         self.others = {}  # the properties of other units
+        self.announce = lambda line: None  # receives what `pinfold pin` prints before it changes anything
         self.db, self.overriding_slice, self.active = dict(SERVICE), "", set()
 
     def handle_dbus_call(self, member, body):
@@ -193,7 +195,7 @@ class Node:
             "preemptible": preemptible,
             "preferences": prefer if prefer is None else parse_preferences(prefer),
         }
-        return pin_workload(self.host, name, amounts, container=container, **options)
+        return pin_workload(self.host, name, amounts, container=container, announce=self.announce, **options)
 
     def unpin(self, name="db", *, container=False):
         return unpin_workload(self.host, name, container=container)

@@ -44,7 +44,7 @@ class Narrowing:
             return ""
         owner = find_owner(state.grants.memory, key.pod, key.container)
         if owner in self.waits:
-            return "; ".join(self.waits[owner].describe(state))
+            return "; ".join(self.waits[owner].describe(state, key.pod))
         if owner in self.widened:
             return "it " + "; ".join(describe_overflow(state, self.widened[owner]))
         return ""

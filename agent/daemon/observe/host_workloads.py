@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,13 +31,16 @@ from agent.node.machine.devices import locate_device
 from agent.node.services import drop_in_path, lacks_inhibitor_check, list_pinned_services
 from agent.node.state.holds import inhibitor_path
 from agent.node.state.mode import Mode
+from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import admit_pod
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.cgroups.limits import MEMORY_MAX
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
 from agent.policy.cgroups.tasks import ContainerTaskLocation
-from agent.policy.grants import remove
+from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.host_workloads import (
     CONTAINER,
     is_host_workload,
@@ -44,9 +48,10 @@ from agent.policy.pods.host_workloads import (
     pod_uid,
     systemd_service_for_pod,
 )
+from agent.policy.pods.pin_commands import advise_on_rejected_resize
 from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.pin_changes import PINS
+from agent.policy.reconcile.pin_changes import PINS, admit_again
 from agent.policy.reconcile.preferences import needs_new_cpus
 from agent.policy.reconcile.steps import Handlers
 from agent.policy.resize.state import same_sizes
@@ -81,6 +86,7 @@ class PinWatch(Feature):
         self._missing: Mapping[str, Problem] = {}  # the problem of each pin without a unit, by UID
         self._idle_since: Mapping[str, float] = {}  # of those pins that have no process either
         self._orphans: tuple[Problem, ...] = ()
+        self._given: Mapping[str, Collection[str]] = {}  # see `Observation.given_to_pin`
 
     def refresh(self, query: Query | None) -> bool:
         """Make the next iteration check the pins again, because systemd restarts a service without notifying the agent.
@@ -102,6 +108,8 @@ class PinWatch(Feature):
 
     def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
         self.update(listing)
+        if self._given:
+            seen = replace(seen, given_to_pin=self._given)
         if not self._missing:
             return seen
         return replace(seen, abandoned=self.abandoned(), without_unit=frozenset(self._missing))
@@ -128,6 +136,19 @@ class PinWatch(Feature):
             yield
         finally:
             self._grace_seconds = MISSING_UNIT_SECONDS
+
+    @contextmanager
+    def serving_command(self, given: Mapping[str, Collection[str]]) -> Iterator[None]:
+        """Decide for a `pinfold pin` that waits for the result.
+
+        given: the resources on its command line, by the UID of its pod.
+        """
+        self._given = {uid: resources for uid, resources in given.items() if resources}
+        try:
+            with self.without_grace_period():
+                yield
+        finally:
+            self._given = {}
 
     def update(self, listing: ManifestListing) -> None:
         """Compare the manifests of `pinfold pin` with the units and their drop-ins."""
@@ -241,24 +262,35 @@ def prepare_memory_limit(name: str, limit_bytes: int, enforcement: Enforcement) 
     return True
 
 
-def describe_memory_destination(manifest: str, state_manager: StateManager) -> Mapping[str, Any]:
-    """Return the NUMA nodes to which a manifest would move a pin's memory, if any, and what is available on each node."""
+def describe_memory_destination(
+    manifest: str, state_manager: StateManager, given: Collection[str] = ()
+) -> Mapping[str, Any]:
+    """Return the NUMA nodes to which a manifest would move a pin's memory, if any, and what is available on each node.
+
+    If an admitted pin needs a new allocation that does not fit, `rejection` says why, and what would.
+
+    given: the resources that `pinfold pin` was given.
+    """
     state = state_manager.state
     managers = state_manager.managers
     options = state_manager.rules.options
-    nodes = 0
+    nodes, rejection = 0, {}
     for desired in decode_manifests(manifest.encode(errors="surrogatepass"), "manifest").pods:
         pod = locate_device(desired, options.root).pod
         record = state.pods.get(pod.uid)
-        if record is None or needs_new_cpus(managers, state.grants, record, pod):
-            others = replace(
-                state, grants=remove(managers, state.grants, pod.uid), pods=without_key(state.pods, pod.uid)
-            )
-            after = admit_pod(managers, state_manager.node_capacity, others, pod).grants
+        if record is None or needs_new_cpus(managers, state.grants, record, pod, given):
+            admit = partial(_admit_with_advice, managers, state_manager.node_capacity, pod)
+            result = admit_again(managers, state, pod, admit)
+            if record is not None and not result.admitted:
+                rejection = {"message": format_cause(result.message), "hint": result.hint}
             before = nodes_of(charged_blocks(state.grants.memory, pod.uid))
-            nodes = nodes_of(charged_blocks(after.memory, pod.uid))
+            nodes = nodes_of(charged_blocks(result.grants.memory, pod.uid))
             nodes = 0 if nodes in (before, managers.machine.nodes_with_memory) else nodes
-    return {"nodes": format_list(nodes), "available": list(read_available(options).items())}
+    return {"nodes": format_list(nodes), "available": list(read_available(options).items()), "rejection": rejection}
+
+
+def _admit_with_advice(managers: Managers, node: NodeCapacity, pod: Pod, state: State) -> AdmissionResult:
+    return advised(managers, node, state, pod, admit_pod(managers, node, state, pod))
 
 
 def _lowers_memory_limit(record: PodRecord) -> bool:
@@ -279,7 +311,7 @@ def confirm_pod_pinned(
     if record is not None and record.resize.state is ResizeState.PENDING and state_manager.mode is not Mode.RUNNING:
         raise PinRejectedError(f"pod {name} cannot be resized: {PAUSED_MESSAGE}", hint=PAUSED_HINT)
     if record is not None and (why := record.resize.error or record.resize.message):
-        hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
+        hint = advise_on_rejected_resize(pod)
         if record.resize.error and _lowers_memory_limit(record):
             hint = _MEMORY_HINT
         lacks_room = record.resize.state is ResizeState.DEFERRED

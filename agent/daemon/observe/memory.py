@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 
 from agent.daemon.decide.state import LoopOptions, Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
@@ -21,6 +22,7 @@ from agent.node.cgroups.hugetlb import read_hugepage_usage
 from agent.node.cgroups.usage import read_oom_events, read_resident_memory
 from agent.node.machine.numa import read_available_memory
 from agent.node.state.mode import Mode
+from agent.policy.admission.earlier_pins import advise_on_unpinned_memory
 from agent.policy.differences import RESIZE_REASONS
 from agent.policy.managers import suggest_spreading
 from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner
@@ -34,7 +36,13 @@ from agent.policy.memorymanager.shortage import (
     update_shortages,
 )
 from agent.policy.memorymanager.tables import blocks_by_owner
-from agent.policy.memorymanager.widened import describe_overflow, find_widened_pods, format_pods, list_pod_names
+from agent.policy.memorymanager.widened import (
+    PinAdviser,
+    describe_overflow,
+    find_widened_pods,
+    format_pods,
+    list_pod_names,
+)
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.pin_health import PinHealth, PinReading
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -119,7 +127,7 @@ class MemoryWatch(Feature):
         self._next_sample_seconds = now_seconds + min(len(promises) * _INTERVAL_SECONDS_PER_POD, _MAX_INTERVAL_SECONDS)
 
     def check_containers(self, snapshot: Snapshot) -> None:
-        marks = find_widened_pods(snapshot.state, self._list_overflows(snapshot))
+        marks = find_widened_pods(snapshot.state, self._list_overflows(snapshot), _build_pin_adviser(snapshot))
         self._marks = reuse_equal_values(self._marks, marks)  # the reports rebuild each pod whose mark is a new object
         for event in self._list_events(snapshot):
             self._announce(event)
@@ -146,12 +154,14 @@ class MemoryWatch(Feature):
                 by_cause.setdefault((overflow, is_resizing), []).append(uid)
         for (overflow, is_resizing), uids in by_cause.items():
             if names := list_pod_names(state, uids):
-                finding, remedy = describe_overflow(state, overflow, is_resizing=is_resizing)
+                finding, remedy = describe_overflow(
+                    state, overflow, is_resizing=is_resizing, advise=_build_pin_adviser(snapshot)
+                )
                 yield Problem(f"{format_pods(names)} {finding}", ProblemKind.MEMORY, names, remedy=remedy)
         waits = {uid: wait for (uid, _), wait in self._enforcement.narrowing.waits.items()}
         for uid, wait in waits.items():
             if names := list_pod_names(state, [uid]):
-                reason, remedy = wait.describe(state)
+                reason, remedy = wait.describe(state, uid)
                 finding = f"{format_pods(names)} is not confined to its NUMA nodes: {reason}"
                 yield advise(finding, remedy, ProblemKind.MEMORY, names)
 
@@ -179,3 +189,7 @@ class MemoryWatch(Feature):
 
     def _list_unconfined(self, snapshot: Snapshot) -> set[Owner]:
         return {*self._list_overflows(snapshot), *self._enforcement.narrowing.waits}
+
+
+def _build_pin_adviser(snapshot: Snapshot) -> PinAdviser:
+    return partial(advise_on_unpinned_memory, snapshot.rules.managers, snapshot.state.grants)

@@ -352,7 +352,7 @@ class InputCollector:
         self._kept_unlisted = [desired.pod.namespaced_name for desired in kept]
         wanted += kept
         scope = self._steady.select_pods_to_reconcile(managers, state, wanted)
-        if stopping:
+        if stopping or seen.given_to_pin:
             scope = ReconciliationScope.for_all_pods(managers, state, wanted)
         in_scope = replace(state, pods={uid: state.pods[uid] for uid in scope.uids})
         self._terminating = ending(state, scope.wanted, seen.silent_sources, uids=scope.uids).union(stopping)

@@ -28,6 +28,7 @@ from agent.model.pod import (
 )
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodPhase, PodRecord
+from agent.policy.admission.earlier_pins import advise_on_pin
 from agent.policy.admission.placements import placements
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
@@ -36,6 +37,8 @@ from agent.policy.managers import Managers, why_nothing_is_pinned
 from agent.policy.memorymanager.tables import blocks_by_owner
 from agent.policy.memorymanager.widened import MEMORY_NOT_CONFINED
 from agent.policy.pod_sources import KUBELET_SOURCES
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.pin_commands import advise_release
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.topologymanager.options import TopologyScope
@@ -422,13 +425,26 @@ def _reasons_for_running_pod(
         if reason is not None and not lacks_pool:
             is_resize = reason.cause is SharedPoolCause.FRACTIONAL_CPU and record.source in KUBELET_SOURCES
             needs_restart = reason.changes and not is_resize
-            yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if needs_restart else reason
+            yield name, replace(reason, advice=_add_restart_to_advice(reason, pod)) if needs_restart else reason
         elif mark is not None and mark.reason != MEMORY_NOT_CONFINED:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
         elif record.is_force_deleted:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, _RELEASED_EARLY)
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
-            yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, _RECREATE)
+            advice = _advise_on_earlier_admission(managers, grants, record, CPU)
+            yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, advice)
+
+
+def _add_restart_to_advice(reason: SharingReason, pod: Pod) -> str:
+    if not is_host_workload(pod.uid):
+        return f"{reason.advice}, then {_RECREATE}"
+    if reason.cause is SharedPoolCause.FRACTIONAL_CPU:
+        return f"for exclusive CPUs, {advise_release(pod)}, then pin it with --cpu {reason.changes[0].value}"
+    return f"{reason.advice}, then pin it again with --cpu"
+
+
+def _advise_on_earlier_admission(managers: Managers, grants: Grants, record: PodRecord, resource: str) -> str:
+    return advise_on_pin(managers, grants, record, resource) if is_host_workload(record.pod.uid) else _RECREATE
 
 
 def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Grants) -> str:
@@ -444,4 +460,4 @@ def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Gran
     requests = [asked.pod_memory or {}, *(asked.memory.get(name, {}) for name in lasting)]
     if not any(request.get(MEMORY) for request in requests):
         return ""
-    return f"{_ADMITTED_EARLIER}; {_RECREATE}"
+    return f"{_ADMITTED_EARLIER}; {_advise_on_earlier_admission(managers, grants, record, MEMORY)}"

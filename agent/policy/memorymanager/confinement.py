@@ -18,6 +18,8 @@ from agent.policy.memorymanager.overflow import count_spare_bytes
 from agent.policy.memorymanager.shortage import NEGLIGIBLE_BYTES, Available, ByNode, sum_available, sum_on_nodes
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.memorymanager.widened import format_pods, list_pod_names
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.pin_commands import format_pin_command
 
 # For the NUMA nodes to which containers of a pod are to be confined: the result of `count_bytes_to_move`.
 Needs = Mapping[NodeMask, int]
@@ -30,12 +32,15 @@ class Wait:
     nodes: NodeMask  # those that cannot hold it
     occupants: Sequence[str] = ()  # the UIDs of the pods that have pages there, but are allocated elsewhere
 
-    def describe(self, state: State) -> tuple[str, str]:
-        """Return the reason and the remedy."""
+    def describe(self, state: State, uid: str = "") -> tuple[str, str]:
+        """Return the reason why this pod waits, and the remedy."""
         nodes = format_numa_nodes(self.nodes)
         reason = f"its memory does not fit there now, because too little is free on {nodes}"
         if names := list_pod_names(state, self.occupants):
             return reason, f"restart it and {format_pods(names)}, whose pages are on {nodes}"
+        if is_host_workload(uid) and uid in state.pods:  # its slice keeps the page cache across a restart
+            command = format_pin_command(state.pods[uid].pod, "--prefer numa-node=ID")
+            return reason, f"free memory on {nodes}, or move it with `{command}`"
         return reason, f"free memory on {nodes}, or recreate the pod"
 
 

@@ -5,16 +5,18 @@ It is shown as `degraded`, but is not saved: a saved mark makes the agent retry 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from agent.model.plurals import format_numa_nodes, join_names
 from agent.model.pod import ContainerKind
 from agent.model.state import PodProblem, PodRecord, State
 from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner
+from agent.policy.pods.host_workloads import is_host_workload
 
 MEMORY_NOT_CONFINED = "MemoryNotConfined"
 _MAX_NAMED_PODS = 5
+PinAdviser = Callable[[PodRecord], str]  # returns how to pin the memory of a pin; "" for a pod that it does not know
 
 
 def list_pod_names(state: State, uids: Iterable[str]) -> list[str]:
@@ -27,7 +29,9 @@ def format_pods(names: Sequence[str]) -> str:
     return f"pod{'s' if len(names) > 1 else ''} {join_names(names, _MAX_NAMED_PODS)}"
 
 
-def describe_overflow(state: State, overflow: Overflow, *, is_resizing: bool = False) -> tuple[str, str]:
+def describe_overflow(
+    state: State, overflow: Overflow, *, is_resizing: bool = False, advise: PinAdviser = lambda record: ""
+) -> tuple[str, str]:
     """Return the finding, as a sentence without its subject, and the remedy.
 
     is_resizing: whether the missing memory is that of a resize, which a repair does not complete while it merely waits.
@@ -41,17 +45,19 @@ def describe_overflow(state: State, overflow: Overflow, *, is_resizing: bool = F
     if not (names := list_pod_names(state, overflow.causes)):
         return f"{finding} the allocated nodes are overcommitted", remedy
     finding = f"{finding} {format_numa_nodes(overflow.nodes)} could run out of memory because of {format_pods(names)}"
-    return finding, _advise_on_causes(state, overflow.causes)
+    return finding, _advise_on_causes(state, overflow.causes, advise)
 
 
-def _advise_on_causes(state: State, uids: Iterable[str]) -> str:
-    deleted, others = [], []
-    for uid in uids:
-        if uid in state.pods and state.pods[uid].is_force_deleted:
+def _advise_on_causes(state: State, uids: Iterable[str], advise: PinAdviser) -> str:
+    deleted, others, remedies = [], [], []
+    for uid in sorted(state.pods.keys() & uids):
+        record = state.pods[uid]
+        if record.is_force_deleted:
             deleted.append(uid)
+        elif is_host_workload(uid):
+            remedies.append(advise(record) or f"follow the advice of `pinfold status {record.pod.name}`")
         else:
             others.append(uid)
-    remedies = []
     if names := list_pod_names(state, others):
         them = "them" if len(names) > 1 else "it"
         remedies.append(f"pin all the memory of {format_pods(names)}, or shrink or delete {them}")
@@ -60,11 +66,13 @@ def _advise_on_causes(state: State, uids: Iterable[str]) -> str:
     return "; ".join(remedies)
 
 
-def find_widened_pods(state: State, overflows: Mapping[Owner, Overflow]) -> dict[str, PodProblem]:
+def find_widened_pods(
+    state: State, overflows: Mapping[Owner, Overflow], advise: PinAdviser = lambda record: ""
+) -> dict[str, PodProblem]:
     """Return the marks by UID."""
     by_cause = {}
     for overflow in set(overflows.values()):
-        finding, remedy = describe_overflow(state, overflow)
+        finding, remedy = describe_overflow(state, overflow, advise=advise)
         by_cause[overflow] = PodProblem(MEMORY_NOT_CONFINED, f"the pod {finding}; {remedy}")
     marks = {}
     for (uid, name), overflow in overflows.items():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
@@ -206,6 +206,8 @@ class Observation:
     without_unit: frozenset[str] = frozenset()  # the same, and those that still run or are in their grace period
     # UIDs of pods that were deleted by force and still run; they too keep their allocations only while no pod waits
     deleted: tuple[str, ...] = ()
+    # by UID: the resources, such as "memory", that a `pinfold pin` was given which is waiting for this reconciliation
+    given_to_pin: Mapping[str, Collection[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,29 +1,43 @@
 """The admission handler for `pinfold pin` pods, and the edits that take effect as a whole.
 
-Such an edit changes a pin's CPU preferences or a pod's queue together with its size. It is a resize, with all of its checks,
-but is never deferred: if it is rejected, the pod stays as it is, and the next reconciliation tries again.
+Such an edit changes a pin's CPU preferences or a pod's queue together with its size, or gives a pin what an earlier policy did
+not. It is a resize, with all of its checks, but is never deferred: if it is rejected, the pod stays as it is, and the next
+reconciliation tries again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
-from agent.model.pod import Pod, QOSClass
-from agent.model.state import PodPhase, PodRecord, ResizeState
-from agent.policy.grants import holds
+from agent.model.cpuset import CPUSet
+from agent.model.derived import without_key
+from agent.model.pod import CPU, Pod, QOSClass
+from agent.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
+from agent.policy.admission.earlier_pins import lacks_exclusive_cpus
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.cpumanager.static import numa_nodes_of
+from agent.policy.grants import holds, remove
+from agent.policy.managers import Managers
 from agent.policy.marks import to_affinities, with_new_allocation
+from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.pin_commands import advise_on_rejected_resize
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile import steps
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.reconcile.handlers import AdmissionHandler, ask
 from agent.policy.reconcile.observation import DesiredPod, Refused
-from agent.policy.reconcile.preferences import follow_preferences, leaves_shared_pool, needs_new_cpus
+from agent.policy.reconcile.preferences import (
+    follow_preferences,
+    has_new_preferences,
+    leaves_shared_pool,
+    needs_new_cpus,
+)
 from agent.policy.reconcile.steps import Handlers, Reconciliation
 from agent.policy.resize.decide import ResizeResult, check_resize
 from agent.policy.resize.pinned import PinnedResizeRefusal, check_pin_resize
-from agent.policy.resize.state import answered, same_sizes
+from agent.policy.resize.state import answered, edited, same_sizes
 
 
 class PinHandler(AdmissionHandler[Reconciliation]):
@@ -35,7 +49,7 @@ class PinHandler(AdmissionHandler[Reconciliation]):
     def takes_over(self, run: Reconciliation, record: PodRecord, desired: DesiredPod | None) -> bool:
         if desired is None or not is_host_workload(record.pod.uid):
             return False
-        if needs_new_cpus(run.managers, run.state.grants, record, desired.pod):
+        if _is_moved(run, record, desired.pod):
             run.postponed.append((self, desired))
         else:
             steps.follow_manifest(run, _update_pin_status(run, record, desired), desired)
@@ -54,6 +68,9 @@ class PinHandler(AdmissionHandler[Reconciliation]):
         yield from last
 
     def finish(self, run: Reconciliation) -> None:
+        for uid, record in run.pod_records_in_scope().items():
+            if record.phase is PodPhase.TERMINATING and record.resize.desired is not None and is_host_workload(uid):
+                run.put(edited(record, record.pod, run.seen.now_seconds))  # the manifest that asked for it is gone
         for name, rejection in run.refused.items():
             lacks_unit = rejection.pod.uid in run.seen.without_unit
             if lacks_unit != rejection.detail.lacks_unit:
@@ -74,6 +91,10 @@ def with_pins(handlers: Handlers) -> Handlers:
     others = [handler for handler in handlers if handler.name != PinHandler.name]
     pins = [handler for handler in handlers if handler.name == PinHandler.name]
     return [*others, *(pins or PINS)]
+
+
+def _is_moved(run: Reconciliation, record: PodRecord, pod: Pod) -> bool:
+    return needs_new_cpus(run.managers, run.state.grants, record, pod, run.seen.given_to_pin.get(pod.uid, ()))
 
 
 def _update_pin_status(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
@@ -109,7 +130,7 @@ def change_as_a_whole(run: Reconciliation, desired: DesiredPod) -> None:
 def _apply_change(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:
     """Apply one change. If it is rejected, return the reason; `run` must then be discarded."""
     uid = record.pod.uid
-    is_moved = needs_new_cpus(run.managers, run.state.grants, record, desired.pod)
+    is_moved = _is_moved(run, record, desired.pod)
     if not is_moved:
         record, desired = follow_preferences(record, desired)
     if is_host_workload(uid):
@@ -139,14 +160,45 @@ def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> Res
     if not same_sizes(record.pod, pod):
         if (infeasible := check_resize(run.managers, run.node, grants, record.pod, pod)) is not None:
             return infeasible
+        is_lacking = lacks_exclusive_cpus(run.managers, grants, record)
         try:
-            if not leaves_shared_pool(run.managers, grants, record, pod):
+            if not is_lacking and not leaves_shared_pool(run.managers, grants, record, pod):
                 check_pin_resize(run.managers, grants, record.first, record.pod, pod)
         except PinnedResizeRefusal as rejection:
-            return ResizeResult(ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=rejection.hint)
-    without = replace(run, decisions=[])
-    without.release(record)
-    admission = without.admit(pod, record.source)
+            return ResizeResult(
+                ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=advise_on_rejected_resize(pod)
+            )
+    admission = admit_again(
+        run.managers, run.state, pod, lambda state: replace(run, state=state).admit(pod, record.source)
+    )
     if not admission.admitted:
         return ResizeResult(ResizeState.INFEASIBLE, grants, admission.reason, admission.message, hint=admission.hint)
     return ResizeResult(ResizeState.IN_PROGRESS, admission.grants, affinities=to_affinities(admission.affinities))
+
+
+def admit_again(
+    managers: Managers, state: State, pod: Pod, admit: Callable[[State], AdmissionResult]
+) -> AdmissionResult:
+    """Admit a pin as a new pod. If it lacks only pinned memory, and that fits beside its CPUs, it keeps them.
+
+    admit: decides on the pod in a state that has no record of it.
+    """
+    free = remove(managers, state.grants, pod.uid)
+    others = replace(state, grants=free, pods=without_key(state.pods, pod.uid))
+    if managers.cpu is not None and (cpus := _find_cpus_to_keep(state, pod)):
+        only_own = replace(free.cpu, default=free.cpu.default & (cpus | managers.cpu.reserved))
+        result = admit(replace(others, grants=replace(free, cpu=only_own)))
+        memory_nodes = nodes_of(charged_blocks(result.grants.memory, pod.uid))
+        is_local = memory_nodes == numa_nodes_of(managers.machine.topology, cpus)
+        if result.admitted and is_local and result.grants.cpu.held_by(pod.uid) == cpus:
+            return replace(result, grants=replace(result.grants, cpu=state.grants.cpu))
+    return admit(others)
+
+
+def _find_cpus_to_keep(state: State, pod: Pod) -> CPUSet:
+    """Return a pin's exclusive CPUs, if its manifest asks for no others."""
+    record = state.pods.get(pod.uid)
+    if record is None or record.degraded is not None or has_new_preferences(record.pod, pod, state.grants):
+        return CPUSet()
+    before, after = (each.containers[0].resources.limits.get(CPU) for each in (record.pod, pod))
+    return state.grants.cpu.held_by(pod.uid) if before == after else CPUSet()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from agent.model.pod import CPU_PREFERENCES, LOAD_BALANCING, PREFER_ISOLATED, Pod
 from agent.model.state import Grants, PodPhase, PodRecord
+from agent.policy.admission.earlier_pins import asks_for_what_it_lacks
 from agent.policy.managers import Managers
 from agent.policy.pods.cpu_preferences import (
     change_record,
@@ -41,11 +43,20 @@ def follow_preferences(record: PodRecord, desired: DesiredPod) -> tuple[PodRecor
     return change_record(record, lambda each: with_requests_of(each, pod)), desired
 
 
-def needs_new_cpus(managers: Managers, grants: Grants, record: PodRecord, desired: Pod) -> bool:
-    """Return whether the CPUs for a pin's new manifest are chosen as for a new pod. Other pods keep their CPUs."""
+def needs_new_cpus(
+    managers: Managers, grants: Grants, record: PodRecord, desired: Pod, given: Collection[str] = ()
+) -> bool:
+    """Return whether the CPUs and memory for a pin's manifest are chosen as for a new pod. Other pods keep theirs.
+
+    given: the resources that a running `pinfold pin` was given for this pin.
+    """
     if not is_host_workload(record.pod.uid):
         return False
-    return has_new_preferences(record.pod, desired, grants) or leaves_shared_pool(managers, grants, record, desired)
+    return (
+        has_new_preferences(record.pod, desired, grants)
+        or leaves_shared_pool(managers, grants, record, desired)
+        or asks_for_what_it_lacks(managers, grants, record, desired, given)
+    )
 
 
 def leaves_shared_pool(managers: Managers, grants: Grants, record: PodRecord, desired: Pod) -> bool:

@@ -1,0 +1,69 @@
+"""The lines in which `pinfold pin` describes a pin: its CPUs, its memory, and whether the workload runs on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agent.display.table import describe_granted
+from agent.formats.results.status import select_problems
+from agent.formats.status_types import PodEntry, Status, get_note
+from agent.model.byte_sizes import format_bytes
+from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_cpus, format_numa_nodes
+from agent.model.problems import ProblemKind
+from agent.model.quantity import Quantity
+from agent.policy.pods.host_workloads import is_template
+from agent.policy.pods.pin_commands import format_restart_command
+
+
+def describe_cpus(subject: str, pod: PodEntry, count: Quantity) -> Iterator[str]:
+    """Yield a pin's CPUs, and the reason if a whole `count` of them is not exclusive."""
+    container = pod["containers"][0]
+    kind = "shared" if container["isolation"] == "host" else "exclusive"
+    yield f"{subject}: {kind} {format_cpus(CPUSet.parse(container['cpus']))} (pod default/{pod['name']})"
+    if granted := pod.get("cpuPreferences"):
+        yield f"CPU preferences: {describe_granted(granted, CPUSet.parse(container.get('idleCpus', '')))}"
+    if count.is_whole and (reason := pod["notPinned"] or container["whyShared"]):
+        yield f"No exclusive CPUs: {reason}"
+
+
+def describe_memory(
+    pod: PodEntry, limit: Quantity | None, confined_to: CPUSet, before: Status, after: Status
+) -> Iterator[str]:
+    """Yield a pin's memory limit and NUMA nodes, and what the command has done to the memory of other pods.
+
+    confined_to: the NUMA nodes in the kernel. An allocation alone does not pin memory, if other pods can take its pages.
+    before, after: the node's status before and after the command.
+    """
+    allocated = CPUSet.of(node for block in pod["containers"][0]["memory"] for node in block["numa"])
+    start = "Memory: no limit added" if limit is None else f"Memory: limit {format_bytes(limit.value())}"
+    known = set(select_problems(before, ProblemKind.MEMORY))
+    if allocated and allocated == confined_to:
+        yield f"{start}, pinned to {format_numa_nodes(allocated.mask)}"
+    elif allocated:
+        yield f"{start}, allocated on {format_numa_nodes(allocated.mask)}, but not pinned yet"
+        known.difference_update(select_problems(after, ProblemKind.MEMORY, f"default/{pod['name']}"))
+    elif limit is not None and after["policy"]["memoryManagerPolicy"] != "Static":
+        yield f"{start}, not pinned: memoryManagerPolicy is None; see `pinfold docs standalone`"
+    elif reason := get_note(pod, "memoryNotPinned"):
+        yield f"{start}, not pinned: {reason}"
+    else:
+        yield f"{start}, not pinned"
+    yield from (f"Warning: {problem}" for problem in select_problems(after, ProblemKind.MEMORY) if problem not in known)
+
+
+def describe_next_step(service: str, slice_name: str, pod: PodEntry) -> str:
+    """Return whether the workload runs on its CPUs, or what makes it do so.
+
+    service: "" for a container.
+    """
+    container = pod["containers"][0]
+    if container["enforcement"] == "applied":
+        return "The workload is now running on these CPUs"
+    if container["enforcement"]:
+        return f"Not applied yet: {container['enforcementReason']}"
+    if is_template(service):
+        return "The instances of all new connections will share these CPUs"
+    if service:
+        return f"The service has no running process; to start it, run `{format_restart_command(service)}`"
+    return f"Start the container with --cgroup-parent={slice_name}"

@@ -484,6 +484,30 @@ def unpin() -> Any:
     return ran | {"redis": service(REDIS), "files": files()}
 
 
+def database() -> Any:
+    """Pin Redis with its memory. Then pin the memory of a running workload that predates the policy, and take both back."""
+    pinfold("pin", "--container", "early", "--cpu=1", "--memory=64Mi")
+    sh("systemd-run", "--unit=early", "--slice=pinfold-pin.early.slice", "sh", "-c", "exec sleep 7784")
+    (pid,) = until(lambda: sleepers("7784"), "the workload")
+
+    def read_nodes() -> str:
+        return Path(f"/proc/{pid}/status").read_text().partition("Mems_allowed_list:")[2].split()[0]
+
+    ran = guide("Pin a database and its memory")
+    nodes = [read_nodes()]
+    ran["late"] = pinfold("pin", "--container", "early", "--memory=64Mi")["said"]
+    nodes.append(read_nodes())
+    (CONFIG.parent / "config.d/memory.yaml").unlink()
+    call("reload")
+    sh("pinfold", "checkpoint", "repair", "--apply")
+    nodes.append(read_nodes())
+    pinfold("unpin", "--container", "early")
+    pinfold("unpin", REDIS)
+    sh("systemctl", "stop", "early", REDIS)
+    until(lambda: call("look") == {} and not pods(), "the end of the pins")
+    return ran | {"nodes": nodes}
+
+
 def release_without_agent() -> Any:
     """Pin Redis again, restart it while the agent is stopped, and release the node."""
     sh("pinfold", "pin", REDIS, "--cpu", "2", "--memory", "256Mi")
@@ -546,6 +570,7 @@ if __name__ == "__main__":
             release,
             unpin_running,
             unpin,
+            database,
             command,
             supervised_command,
             release_without_agent,

@@ -46,6 +46,7 @@ def test_commands_print_what_the_guide_shows(everything: Seen, heading: str) -> 
         "3. Pin a Podman container": "podman",
         "4. Pin a Docker container": "docker",
         "5. Unpin the workloads": "unpin",
+        "Pin a database and its memory": "database",
     }
     ran = step(everything, steps[heading]) if heading in steps else step(everything, "command")[heading]
     assert ran["code"] == 0, ran["said"]
@@ -271,6 +272,12 @@ def test_running_service_keeps_its_cpus_after_unpin(everything: Seen) -> None:
 def test_unpinning_leaves_no_file_behind(everything: Seen) -> None:
     seen = step(everything, "unpin")
     assert (seen["files"], seen["redis"]["cgroup"]) == ({}, "0::/system.slice/redis-server.service")
+
+
+def test_the_memory_of_an_earlier_pin_is_pinned_on_request_and_freed_with_the_policy(everything: Seen) -> None:
+    seen = step(everything, "database")
+    assert "pinned to NUMA node 0" in seen["late"]
+    assert seen["nodes"] == ["0-1", "0", "0-1"]
 
 
 def test_exec_command_terminates_with_its_unit(everything: Seen) -> None:

@@ -411,7 +411,7 @@ def charged_hugepages() -> Any:
         return {"supported": False}
     Path("/proc/sys/vm/nr_hugepages").write_text("64")
     sh("systemctl", "reload", "pinfold")
-    manifest("router", {}, {"main": {"limits": {"cpu": "100m", "memory": "48Mi", "hugepages-2Mi": "96Mi"}}})
+    manifest("router", {}, {"main": {"limits": {"memory": "48Mi", "hugepages-2Mi": "96Mi"}}})
     until(lambda: pod("router"), "the pod")
     # above the limit, Linux 6.12 repeats the page fault forever
     touched = sh("pinfold", "exec", "router", "main", "--", "timeout", "60", "python3", "-c", TOUCH_HUGEPAGES)

@@ -258,6 +258,8 @@ class ControlMethods:
         require_workload_slices(self.enforcement).reset_backoff()
         self.reconcile(resync=True)
         self._verify_host_workloads()  # a write may have enabled a controller whose values could not be read before
+        if self.enforcement.needs_apply(self.state_manager.snapshot.enforcement_target):
+            self.reconcile()  # a resize has just completed, and its old memory limit had kept pods from being confined
         found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
         if found.problems:
             raise found.problems[0]

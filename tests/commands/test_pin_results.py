@@ -112,6 +112,14 @@ def test_an_earlier_pin_keeps_its_cpus_unless_its_memory_does_not_fit_beside_the
 
 
 @pytest.mark.long(light=True)
+def test_a_pin_that_moves_with_a_lower_limit_is_confined_before_the_command_ends(history):
+    history.pin("db", cpu="1", memory="2Gi")
+    history.restart("db")
+    history.restart_agent(memory_policy="Static")
+    assert "Memory: limit 1 GiB, pinned to NUMA node 1" in history.pin("db", memory="1Gi", prefer="numa-node=1")
+
+
+@pytest.mark.long(light=True)
 def test_a_resize_of_the_cpus_alone_leaves_the_memory_of_an_earlier_pin_as_it_is(history):
     history.pin("db", cpu="1", memory="1Gi")
     history.restart_agent(memory_policy="Static")

@@ -281,7 +281,7 @@ def pin_workload(
     if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
         hint = "; ".join(filter(None, (preview["hint"], preview.get("queue", {}).get("noReclaim"))))
         raise PinRejectedError(f"pod default/{pod} does not fit: {format_cause(preview['message'])}", hint=hint or None)
-    request = {"manifest": text, "uid": pod_uid(pod), "given": sorted(resource_limits)}
+    request = {"manifest": text, "given": sorted(resource_limits)}
     if answer.get("predictsNodes"):
         prediction = clients.agent.call("pin-nodes", request)
         # Once the manifest is written, the agent may resize the CPUs before it learns what else the command was given.

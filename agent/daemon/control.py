@@ -43,7 +43,7 @@ from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.handlers import ask
-from agent.policy.reconcile.observation import Refused
+from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.steps import Handlers
 from agent.policy.reconcile.suspension import contain_errors
 from agent.serve.control import ControlRequestError
@@ -137,8 +137,11 @@ class ControlMethods:
                 given = _parse_given_resources(method, params)
                 return describe_memory_destination(str(params.get("manifest", "")), self.state_manager, given)
             case "pin-confirm":
-                with self.pins.serving_command({str(params.get("uid")): _parse_given_resources(method, params)}):
-                    return {"reclaiming": not self._confirm_pin(str(params.get("manifest", "")))}
+                found = decode_manifests(str(params.get("manifest", "")).encode(errors="surrogatepass"), "manifest")
+                if found.problems:
+                    raise found.problems[0]
+                with self.pins.serving_command(found.pods, _parse_given_resources(method, params)):
+                    return {"reclaiming": not self._confirm_pin(found.pods)}
             case _ if method == PREPARE:
                 return self._prepare_exec(ExecRequest.decode(params)).encode()
             case _ if method == FINISHED:
@@ -249,7 +252,7 @@ class ControlMethods:
         with self.pins.without_grace_period():
             return self.pins.abandoned()
 
-    def _confirm_pin(self, manifest: str) -> bool:
+    def _confirm_pin(self, pods: Sequence[DesiredPod]) -> bool:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect.
 
         Returns False if the request must be repeated, because the kernel is still reclaiming memory, a separate accountant
@@ -260,10 +263,7 @@ class ControlMethods:
         self._verify_host_workloads()  # a write may have enabled a controller whose values could not be read before
         if self.enforcement.needs_apply(self.state_manager.snapshot.enforcement_target):
             self.reconcile()  # a resize has just completed, and its old memory limit had kept pods from being confined
-        found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
-        if found.problems:
-            raise found.problems[0]
-        for each in found.pods:
+        for each in pods:
             record = self.state_manager.state.pods.get(each.pod.uid)
             if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._is_undecided(each.pod):
                 return False

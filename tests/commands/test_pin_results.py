@@ -120,6 +120,15 @@ def test_a_pin_that_moves_with_a_lower_limit_is_confined_before_the_command_ends
 
 
 @pytest.mark.long(light=True)
+def test_a_rejected_command_does_not_pin_the_memory_of_the_manifest_that_it_replaces(history):
+    history.pin("db", cpu="500m", memory="256Mi")
+    history.restart("db")
+    history.restart_agent(memory_policy="Static")
+    assert history.pin("db", cpu="3", memory="1Gi", prefer="numa-node=1") is None
+    assert read_nodes(history, "db") == ["0-1"]
+
+
+@pytest.mark.long(light=True)
 def test_a_resize_of_the_cpus_alone_leaves_the_memory_of_an_earlier_pin_as_it_is(history):
     history.pin("db", cpu="1", memory="1Gi")
     history.restart_agent(memory_policy="Static")

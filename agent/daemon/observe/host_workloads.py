@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import shlex
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -50,7 +50,7 @@ from agent.policy.pods.host_workloads import (
 )
 from agent.policy.pods.pin_commands import advise_on_rejected_resize
 from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
-from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.pin_changes import PINS, admit_again
 from agent.policy.reconcile.preferences import needs_new_cpus
 from agent.policy.reconcile.steps import Handlers
@@ -86,7 +86,9 @@ class PinWatch(Feature):
         self._missing: Mapping[str, Problem] = {}  # the problem of each pin without a unit, by UID
         self._idle_since: Mapping[str, float] = {}  # of those pins that have no process either
         self._orphans: tuple[Problem, ...] = ()
-        self._given: Mapping[str, Collection[str]] = {}  # see `Observation.given_to_pin`
+        self._given: Mapping[
+            str, Collection[str]
+        ] = {}  # to a waiting `pinfold pin`, by the fingerprint of its manifest
 
     def refresh(self, query: Query | None) -> bool:
         """Make the next iteration check the pins again, because systemd restarts a service without notifying the agent.
@@ -109,7 +111,11 @@ class PinWatch(Feature):
     def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
         self.update(listing)
         if self._given:
-            seen = replace(seen, given_to_pin=self._given)
+            # After an edit other than a resize, the first listing still has the earlier manifest.
+            given = {
+                each.pod.uid: self._given[each.fingerprint] for each in listing.pods if each.fingerprint in self._given
+            }
+            seen = replace(seen, given_to_pin=given)
         if not self._missing:
             return seen
         return replace(seen, abandoned=self.abandoned(), without_unit=frozenset(self._missing))
@@ -138,12 +144,13 @@ class PinWatch(Feature):
             self._grace_seconds = MISSING_UNIT_SECONDS
 
     @contextmanager
-    def serving_command(self, given: Mapping[str, Collection[str]]) -> Iterator[None]:
+    def serving_command(self, pods: Iterable[DesiredPod], given: Collection[str]) -> Iterator[None]:
         """Decide for a `pinfold pin` that waits for the result.
 
-        given: the resources on its command line, by the UID of its pod.
+        pods: those of its manifest.
+        given: the resources on its command line.
         """
-        self._given = {uid: resources for uid, resources in given.items() if resources}
+        self._given = {each.fingerprint: given for each in pods} if given else {}
         try:
             with self.without_grace_period():
                 yield

@@ -34,6 +34,7 @@ from agent.model.pod import MEMORY, Container, ContainerKind, Pod
 from agent.model.problems import Problem, explain_missing_pod
 from agent.model.state import PodRecord, ResizeState, State
 from agent.model.verdicts import format_cause
+from agent.node.machine.devices import locate_device
 from agent.node.machine.processes import Process
 from agent.node.state.holds import inhibitor_path
 from agent.node.state.mode import Mode
@@ -140,8 +141,9 @@ class ControlMethods:
                 found = decode_manifests(str(params.get("manifest", "")).encode(errors="surrogatepass"), "manifest")
                 if found.problems:
                     raise found.problems[0]
-                with self.pins.serving_command(found.pods, _parse_given_resources(method, params)):
-                    return {"reclaiming": not self._confirm_pin(found.pods)}
+                given = _parse_given_resources(method, params)
+                with self.pins.serving_command(found.pods, given):
+                    return {"reclaiming": not self._confirm_pin(found.pods, given)}
             case _ if method == PREPARE:
                 return self._prepare_exec(ExecRequest.decode(params)).encode()
             case _ if method == FINISHED:
@@ -252,7 +254,7 @@ class ControlMethods:
         with self.pins.without_grace_period():
             return self.pins.abandoned()
 
-    def _confirm_pin(self, pods: Sequence[DesiredPod]) -> bool:
+    def _confirm_pin(self, pods: Sequence[DesiredPod], given: Sequence[str]) -> bool:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect.
 
         Returns False if the request must be repeated, because the kernel is still reclaiming memory, a separate accountant
@@ -270,10 +272,11 @@ class ControlMethods:
             if (name := each.pod.namespaced_name) in self.state_manager.rejected:
                 raise RejectedPodError(name, self.status.build_view(), _describe_rejected_pin)
             confirm_pod_pinned(
-                each.pod,
+                locate_device(each, self.state_manager.rules.options.root).pod,
                 self.state_manager,
                 self.enforcement,
                 [*self.health_checks.problems(), *self.status.list_problems()],
+                given,
             )
         return True
 

@@ -233,16 +233,33 @@ def test_the_journal_has_the_sizes_of_a_resize_only_once(history, caplog):
     assert "Pod resize completed" in JSONFormatter().format(records[-1])
 
 
-@pytest.mark.parametrize("directory", ["manifests", "system", "state"])
-def test_a_full_disk_is_named_in_the_hint(history, monkeypatch, directory):
+def fill_disk(monkeypatch, directory):
     write = FileOps.write
 
     def write_unless_full(files, descriptor, data):
-        if Path(f"/proc/self/fd/{descriptor}").readlink().is_relative_to(history.host.folder / directory):
+        if Path(f"/proc/self/fd/{descriptor}").readlink().is_relative_to(directory):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(files, descriptor, data)
 
     monkeypatch.setattr(FileOps, "write", write_unless_full)
+
+
+@pytest.mark.long(light=True)
+@pytest.mark.parametrize("options", [{"memory": "1Gi"}, {"cpu": "1"}, {"prefer": "numa-node=1"}], ids=str)
+def test_a_pin_that_keeps_its_size_fails_if_its_new_allocation_cannot_be_saved(host, monkeypatch, options):
+    with History(host, cpu_policy="none" if "cpu" in options else "static") as history:
+        history.pin("db", cpu="1", memory="1Gi", prefer="" if "cpu" in options else "numa-node=0")
+        history.restart_agent(cpu_policy="static", memory_policy="Static")
+        files = host.files()
+        fill_disk(monkeypatch, host.folder / "state")
+        with pytest.raises(AgentError, match="No space left on device"):
+            host.pin("db", **options)
+        assert host.files() == files
+
+
+@pytest.mark.parametrize("directory", ["manifests", "system", "state"])
+def test_a_full_disk_is_named_in_the_hint(history, monkeypatch, directory):
+    fill_disk(monkeypatch, history.host.folder / directory)
     with pytest.raises(AgentError, match="No space left on device") as raised:
         history.host.pin("db", cpu="1")
     assert raised.value.hint.startswith("free up space on ")

@@ -307,11 +307,16 @@ def _lowers_memory_limit(record: PodRecord) -> bool:
 
 
 def confirm_pod_pinned(
-    pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[Problem]
+    pod: Pod,
+    state_manager: StateManager,
+    enforcement: Enforcement,
+    problems: Sequence[Problem],
+    given: Collection[str] = (),
 ) -> None:
     """Check that the pod is admitted with the requested resources, and that its systemd slice enforces the allocation.
 
     problems: the agent's current problems, which may explain why the manifest has no effect.
+    given: the resources that `pinfold pin` was given.
     Raises AgentError if the check fails.
     """
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
@@ -326,7 +331,11 @@ def confirm_pod_pinned(
         raise PinRejectedError(message, hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.enforcement_target
     slices = require_workload_slices(enforcement)
-    if record is None or not same_sizes(record.pod, pod):
+    if (
+        record is None
+        or not same_sizes(record.pod, pod)
+        or needs_new_cpus(state_manager.managers, state_manager.state.grants, record, pod, given)
+    ):
         failure = f"the agent has not applied the manifest of pod {name}"
     elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan_writes(target)):
         failure = f"the allocation of pod {name} is not applied to {slices.slice_path(pod.uid).name}"

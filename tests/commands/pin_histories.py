@@ -36,9 +36,9 @@ ODDS = {"cpu": 0.5, "memory": 0.6, "prefer": 0.15}
 class History:
     """A host whose administrator checks the result of every command."""
 
-    def __init__(self, host: Host, cpu_policy="static", memory_policy="None"):
+    def __init__(self, host: Host, cpu_policy="static", memory_policy="None", options=None):
         self.host = host
-        self.policies = {"cpu_policy": cpu_policy, "memory_policy": memory_policy}
+        self.policies = {"cpu_policy": cpu_policy, "memory_policy": memory_policy, "options": options}
         self.wanted = {}  # the options of the accepted commands, by name
         self.running = set()  # the names of the workloads that have a process
         self.counts = Counter()

@@ -129,6 +129,16 @@ def test_a_rejected_command_does_not_pin_the_memory_of_the_manifest_that_it_repl
 
 
 @pytest.mark.long(light=True)
+def test_an_earlier_pin_keeps_its_cpus_where_the_shared_pool_has_a_minimum(host):
+    with History(host, options={"strict-cpu-reservation": "true"}) as history:
+        history.pin("shop", cpu="3")
+        history.pin("db", cpu="1", memory="512Mi")
+        history.unpin("shop")
+        history.restart_agent(memory_policy="Static")
+        assert history.pin("db", memory="512Mi")[0] == "db.service: exclusive CPU 4 (pod default/db)"
+
+
+@pytest.mark.long(light=True)
 def test_a_resize_of_the_cpus_alone_leaves_the_memory_of_an_earlier_pin_as_it_is(history):
     history.pin("db", cpu="1", memory="1Gi")
     history.restart_agent(memory_policy="Static")

@@ -286,7 +286,7 @@ def describe_memory_destination(
         pod = locate_device(desired, options.root).pod
         record = state.pods.get(pod.uid)
         if record is None or needs_new_cpus(managers, state.grants, record, pod, given):
-            admit = partial(_admit_with_advice, managers, state_manager.node_capacity, pod)
+            admit = partial(_admit_with_advice, state_manager.node_capacity, pod)
             result = admit_again(managers, state, pod, admit)
             if record is not None and not result.admitted:
                 rejection = {"message": format_cause(result.message), "hint": result.hint}
@@ -296,7 +296,7 @@ def describe_memory_destination(
     return {"nodes": format_list(nodes), "available": list(read_available(options).items()), "rejection": rejection}
 
 
-def _admit_with_advice(managers: Managers, node: NodeCapacity, pod: Pod, state: State) -> AdmissionResult:
+def _admit_with_advice(node: NodeCapacity, pod: Pod, managers: Managers, state: State) -> AdmissionResult:
     return advised(managers, node, state, pod, admit_pod(managers, node, state, pod))
 
 

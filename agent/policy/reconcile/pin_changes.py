@@ -168,16 +168,18 @@ def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> Res
             return ResizeResult(
                 ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=advise_on_rejected_resize(pod)
             )
-    admission = admit_again(
-        run.managers, run.state, pod, lambda state: replace(run, state=state).admit(pod, record.source)
-    )
+
+    def admit(managers: Managers, state: State) -> AdmissionResult:
+        return replace(run, managers=managers, state=state).admit(pod, record.source)
+
+    admission = admit_again(run.managers, run.state, pod, admit)
     if not admission.admitted:
         return ResizeResult(ResizeState.INFEASIBLE, grants, admission.reason, admission.message, hint=admission.hint)
     return ResizeResult(ResizeState.IN_PROGRESS, admission.grants, affinities=to_affinities(admission.affinities))
 
 
 def admit_again(
-    managers: Managers, state: State, pod: Pod, admit: Callable[[State], AdmissionResult]
+    managers: Managers, state: State, pod: Pod, admit: Callable[[Managers, State], AdmissionResult]
 ) -> AdmissionResult:
     """Admit a pin as a new pod. If it lacks only pinned memory, and that fits beside its CPUs, it keeps them.
 
@@ -187,12 +189,13 @@ def admit_again(
     others = replace(state, grants=free, pods=without_key(state.pods, pod.uid))
     if managers.cpu is not None and (cpus := _find_cpus_to_keep(state, pod)):
         only_own = replace(free.cpu, default=free.cpu.default & (cpus | managers.cpu.reserved))
-        result = admit(replace(others, grants=replace(free, cpu=only_own)))
+        without_minimum = replace(managers, min_shared_cpus=0)  # only the trial empties the shared pool
+        result = admit(without_minimum, replace(others, grants=replace(free, cpu=only_own)))
         memory_nodes = nodes_of(charged_blocks(result.grants.memory, pod.uid))
         is_local = memory_nodes == numa_nodes_of(managers.machine.topology, cpus)
         if result.admitted and is_local and result.grants.cpu.held_by(pod.uid) == cpus:
             return replace(result, grants=replace(result.grants, cpu=state.grants.cpu))
-    return admit(others)
+    return admit(managers, others)
 
 
 def _find_cpus_to_keep(state: State, pod: Pod) -> CPUSet:

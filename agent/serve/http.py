@@ -7,6 +7,7 @@ because two packets would be delayed by Nagle's algorithm and delayed acknowledg
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
 import logging
 import os
@@ -425,6 +426,11 @@ async def _bind_all_addresses(address: str, port: int) -> list[socket.socket]:
     """Bind a socket for each IP address that `address` resolves to."""
     if address == "::":
         return [bind_socket(address, port)]
-    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, address, port, start_serving=False)
+    try:
+        server = await asyncio.get_running_loop().create_server(asyncio.Protocol, address, port, start_serving=False)
+    except OSError as error:
+        if error.errno != errno.EADDRNOTAVAIL:
+            raise
+        return [bind_socket(address, port)]  # the preferred address; localhost has ::1 even if IPv6 is disabled
     async with server:
         return [each.dup() for each in server.sockets]

@@ -222,6 +222,20 @@ def test_listens_only_on_loopback(start: Start, address: str) -> None:
     assert "127.0.0.1" in refusal.value.hint
 
 
+def test_listens_on_a_name_whose_second_address_the_host_lacks(
+    loop: ServingLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, 0)) for address in (LOOPBACK, "192.0.2.1")]
+    server = HTTPServer(loop, "localhost", 0, ROUTES, public=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "getaddrinfo", lambda *arguments, **options: found)
+        server.start()
+    try:
+        assert send_request(server, "/hello")[0] == 200
+    finally:
+        server.stop()
+
+
 def test_reports_port_in_use(start: Start) -> None:
     server = start()
     with pytest.raises(HTTPAddressError, match=f"127.0.0.1 port {server.port}: ") as refusal:

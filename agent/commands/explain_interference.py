@@ -39,6 +39,7 @@ from agent.policy.interference_causes import (
     find_busy_threads,
     find_interference_sources,
 )
+from agent.policy.pods.host_workloads import uid_of_workload_slice
 from agent.serve.control_client import ControlClient
 
 _SAMPLE_SECONDS = 1.0
@@ -121,6 +122,7 @@ def _find_interference_causes(
             list(CPUSet.parse(cpu_owners[name]["nodes"])),
             memory or {},
             tracks[name].summarize().shares.others,
+            is_pin=any(map(uid_of_workload_slice, subject.group.parts)),
         )
         causes = [asdict(each) for each in find_interference_sources(scene, victim)]
         found[name] = {

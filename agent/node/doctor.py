@@ -37,7 +37,13 @@ from agent.node.kubelet_dependents import find_dependent_programs
 from agent.node.machine.activity import read_threads
 from agent.node.machine.processes import find_host_processes_on_cpus
 from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs, list_processes, read_process_name
-from agent.policy.host_units.confinement import CONFLICT_HINT, Confinement, describe_conflicts, is_narrow
+from agent.policy.host_units.confinement import (
+    CONFLICT_HINT,
+    Confinement,
+    advise_on_conflict,
+    describe_conflicts,
+    is_narrow,
+)
 from agent.process.own_pod import hint_for_deployment
 
 
@@ -375,7 +381,7 @@ def check_host_units(confinements: Sequence[Confinement], units: UnitSettings, s
     warn, exclusive = partial(CheckResult, "host-units", Severity.WARNING), state.grants.cpu.held
     found = [warn(f"not checked: {name}: {error}", error.hint) for name, error in units.errors.items()]
     found += [warn(f"not checked: {units.error}", units.error.hint)] if units.error is not None else []
-    found += [warn(text, CONFLICT_HINT) for text in describe_conflicts(confinements, state)]
+    found += [warn(text, advise_on_conflict(text, state)) for text in describe_conflicts(confinements, state)]
     online = exclusive | state.grants.cpu.default
     found += [
         warn(f"{each} includes exclusive {format_cpus(taken)}, which host isolation takes from it", CONFLICT_HINT)

@@ -110,6 +110,7 @@ class DiagnosedWorkload:
     nodes: Collection[int] = ()  # the NUMA nodes of its CPUs
     memory: Mapping[int, int] = field(default_factory=dict)  # bytes by NUMA node
     others_share: float | None = None  # the share of its CPU time that other tasks used between the snapshots
+    is_pin: bool = False  # `pinfold pin` has created its pod
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,8 +308,9 @@ def _detect_remote_numa_memory(workload: DiagnosedWorkload) -> Iterator[Interfer
             f"{size / total:.0%} of the workload's anonymous memory ({size >> 20} MiB) is on NUMA node {nodes}, "
             f"but its CPUs are on node {CPUSet.of(workload.nodes)}"
         )
+        step = "run `pinfold pin` for it with --memory" if workload.is_pin else "recreate the pod"
         remedy = (
-            "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod; "
+            f"set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then {step}; "
             "if both are set, check `pinfold status` for a full NUMA node"
         )
         yield InterferenceCause(InterferenceCauseKind.REMOTE_MEMORY, nodes, message, remedy)

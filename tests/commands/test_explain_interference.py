@@ -26,7 +26,7 @@ class Host:
     """A synthetic /proc and /sys for a machine on which CPU 2 is allocated exclusively."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.isolated = root, []
+        self.root, self.isolated, self.group = root, [], "db"
         self.write_file("cgroup/cgroup.controllers", "cpuset cpu memory")
         self.write_file("cgroup/db/cgroup.procs", "")
         self.write_file("cgroup/db/inner/cgroup.procs", str(OWN))
@@ -65,7 +65,7 @@ class Host:
             self.set_idle_ticks(dict.fromkeys(range(4), 10_000))
             change()
 
-        owner = {"cgroup": "db", "siblings": "3", "nodes": "0"}
+        owner = {"cgroup": self.group, "siblings": "3", "nodes": "0"}
         site = {
             "root": str(self.root),
             "cgroupRoot": str(self.root / "cgroup"),
@@ -187,6 +187,14 @@ def test_reports_remote_memory(host):
     host.write_file("cgroup/db/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
     message = host.causes()["remote memory", "1"]["message"]
     assert message == "75% of the workload's anonymous memory (30 MiB) is on NUMA node 1, but its CPUs are on node 0"
+
+
+def test_the_remedy_for_the_remote_memory_of_a_pin_is_to_pin_it(host):
+    host.group = "pinfold.slice/pinfold-pin.db.slice"
+    host.write_file(f"cgroup/{host.group}/cgroup.procs", str(OWN))
+    host.write_file(f"cgroup/{host.group}/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
+    remedy = host.causes()["remote memory", "1"]["remedy"]
+    assert ("`pinfold pin`" in remedy, "recreate" in remedy) == (True, False)
 
 
 def test_reports_checks_skipped_because_of_unreadable_files(host):

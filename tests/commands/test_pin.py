@@ -73,7 +73,9 @@ def test_pin_avoids_the_cpus_of_other_units_or_names_them(machine):
     with machine.agent(units=ConfinedUnits(host.isolator(), frozenset, lambda: None)):
         assert machine.pin(cpu="2", memory="1Gi")[0] == "db.service: exclusive CPUs 2-3 (pod default/db)"
         assert not any("conflict" in line for line in machine.pin(cpu="6"))
-        assert machine.pin(cpu="7")[-1].startswith("CPU conflict: aff.service (CPUAffinity=1) shares exclusive CPU 1")
+        conflict = machine.pin(cpu="7")[-1]
+        assert conflict.startswith("CPU conflict: aff.service (CPUAffinity=1) shares exclusive CPU 1")
+        assert "run `pinfold unpin db.service && systemctl try-restart db.service`" in conflict
 
 
 @pytest.mark.long(light=True)

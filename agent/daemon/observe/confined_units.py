@@ -32,7 +32,7 @@ from agent.node.host.units import UnitSettings, UnitsPendingError
 from agent.node.state.mode import Mode
 from agent.policy.avoidance import with_confined_cpus
 from agent.policy.host_isolation import workload_cgroups
-from agent.policy.host_units.confinement import CONFLICT_HINT, Confinement, describe_conflicts
+from agent.policy.host_units.confinement import Confinement, advise_on_conflict, describe_conflicts
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Observation
 from agent.process.bounded_calls import BoundedCalls
@@ -141,7 +141,8 @@ class ConfinedUnits:
         """Return a message for each unit that has only exclusive CPUs, or why they are unknown. A new one is also logged."""
         watched = self._get_watched()
         confinements = () if snapshot.mode is Mode.RELEASED else self._confinements if watched is None else watched
-        found = tuple(each.with_hint(CONFLICT_HINT) for each in describe_conflicts(confinements, snapshot.state))
+        conflicts = describe_conflicts(confinements, snapshot.state)
+        found = tuple(each.with_hint(advise_on_conflict(each, snapshot.state)) for each in conflicts)
         for each in found:
             if each not in self._logged:
                 log_event(_log, logging.WARNING, "a host unit shares exclusive CPUs", problem=each)

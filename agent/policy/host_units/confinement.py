@@ -16,10 +16,13 @@ from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
 from agent.model.problems import Problem, ProblemKind
 from agent.model.state import State
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.pin_commands import advise_release
 
 AFFINITY, ALLOWED_CPUS, CPUSET = "CPUAffinity", "AllowedCPUs", "cpuset.cpus"
 PROCESS = "process affinity"
-CONFLICT_HINT = "give it other CPUs, or add its CPUs to reservedSystemCPUs and recreate the pod"
+_MOVE_OR_RESERVE = "give it other CPUs, or add its CPUs to reservedSystemCPUs"
+CONFLICT_HINT = f"{_MOVE_OR_RESERVE} and recreate the pod"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,3 +113,11 @@ def describe_conflicts(confinements: Iterable[Confinement], state: State) -> Ite
             pods = " and ".join(f"pod {name}" for name in names)
             message = f"CPU conflict: {each} shares exclusive {format_cpus(each.cpus)} with {pods} because it has no other CPU"
             yield Problem(message, ProblemKind.CPU_CONFLICT, names)
+
+
+def advise_on_conflict(conflict: Problem, state: State) -> str:
+    """Return the remedy for a result of `describe_conflicts`."""
+    pods = [record.pod for record in state.pods.values() if record.pod.namespaced_name in conflict.pods]
+    if not pods or not all(is_host_workload(pod.uid) for pod in pods):
+        return CONFLICT_HINT
+    return f"{_MOVE_OR_RESERVE}, {', '.join(map(advise_release, pods))}, and pin again"

@@ -37,9 +37,7 @@ _IN_POD_HINT = "add the drop-in files to the node's image or configuration manag
 _NEXT_STEP_V2 = (
     "next, run the command below; `pinfold doctor` then lists any processes that can still use exclusive CPUs:"
 )
-_NEXT_STEP_V2_REMOVED = (
-    "next, run the commands below, because systemd does not reset the cpuset of a unit that has running processes:"
-)
+_NEXT_STEP_V2_RUNNING = "next, run all commands below, because a reload may not change the cpuset of a running unit:"
 _NEXT_STEP_V1 = (
     "next, run the command below and restart the services or the node, "
     "because CPU affinity applies only to new processes:"
@@ -69,12 +67,13 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     """Restrict this host's services, sessions and virtual machines to the reserved CPUs, using systemd drop-ins.
 
     On cgroup v2, this sets AllowedCPUs= for system.slice, user.slice, machine.slice and init.scope. On cgroup v1, it sets
-    CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent.
+    CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent, and prints
+    the commands that make its changes take effect.
 
     \b
     Examples:
       pinfold host-services
-      pinfold host-services --apply && systemctl daemon-reload
+      pinfold host-services --apply
       pinfold host-services --remove
     """
     if mode != "plan" and own_pod_name() is not None and not os.access(directory, os.W_OK):
@@ -160,20 +159,24 @@ def _find_cpus_of_confined_units(config: Config, cpus: CPUSet) -> tuple[dict[str
 def list_systemd_reload_commands(changes: Sequence[FileChange], config: Config) -> list[str]:
     """Return the shell commands that root must run to apply the drop-in changes.
 
-    Removing a drop-in also requires writing the unit's cpuset directly. systemd tries to reset the cpuset to empty,
-    and the kernel rejects that for a cgroup with processes.
+    On cgroup v2, a reload is not enough, so each unit's cpuset is also written directly. systemd 257 does not apply the new
+    value to a running slice. After a removal, systemd tries to clear the cpuset, which the kernel rejects if it has processes.
     """
     if all(each.verb is FileAction.KEEP for each in changes):
         return []
     if any(map(_is_cgroup_v1_drop_in, changes)):
         return ["systemctl daemon-reexec"]
-    freed = [each.path.parent.name.removesuffix(".d") for each in changes if each.verb is FileAction.REMOVE]
-    groups = [Path(config.enforcement.cgroupRoot) / unit / "cpuset.cpus" for unit in freed if unit in HOST_UNITS]
-    narrowed = [group for group in groups if group.exists()]
-    if not narrowed:
-        return ["systemctl daemon-reload"]
-    online = read_topology(Path(config.node.root)).lists.online
-    return ["systemctl daemon-reload", *(f"echo {online} > {group}" for group in narrowed)]
+    commands = ["systemctl daemon-reload"]
+    for change in changes:
+        unit = change.path.parent.name.removesuffix(".d")
+        cpuset = Path(config.enforcement.cgroupRoot) / unit / "cpuset.cpus"
+        if change.verb is FileAction.KEEP or unit not in HOST_UNITS or not cpuset.exists():
+            continue
+        if change.verb is FileAction.REMOVE:
+            commands.append(f"echo {read_topology(Path(config.node.root)).lists.online} > {cpuset}")
+        else:
+            commands.append(f"systemctl show --value --property AllowedCPUs {unit} > {cpuset}")
+    return commands
 
 
 def _is_cgroup_v1_drop_in(change: FileChange) -> bool:
@@ -198,7 +201,7 @@ def format_drop_in_changes(
         yield (
             _NEXT_STEP_V1
             if any(map(_is_cgroup_v1_drop_in, changes))
-            else _NEXT_STEP_V2_REMOVED
+            else _NEXT_STEP_V2_RUNNING
             if len(reload_commands) > 1
             else _NEXT_STEP_V2
         )

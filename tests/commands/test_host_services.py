@@ -109,12 +109,13 @@ def test_slice_keeps_the_cpus_of_a_unit_that_has_no_reserved_cpu(host: Host) -> 
     assert host.files() == V2 | {f"system/system.slice.d/{FILE_NAME}": f"{MARK}\n[Slice]\nAllowedCPUs=0,2,5,16\n"}
 
 
-def test_remove_flag_prints_commands_to_reset_cpusets_of_running_units(host: Host) -> None:
+def test_next_commands_write_the_cpusets_of_running_units(host: Host) -> None:
     group = host.directory / "cgroup" / "system.slice"
     group.mkdir()
     (group / "cpuset.cpus").write_text("0,16\n")
     applied = json.loads(host.run("--apply", "-o", "json").output)
-    assert applied["next"] == ["systemctl daemon-reload"]
+    narrow = f"systemctl show --value --property AllowedCPUs system.slice > {group}/cpuset.cpus"
+    assert applied["next"] == ["systemctl daemon-reload", narrow]
     widen = f"echo 0-31 > {group}/cpuset.cpus"
     removed = json.loads(host.run("--remove", "-o", "json").output)
     assert removed["next"] == ["systemctl daemon-reload", widen]

@@ -276,6 +276,8 @@ def host_services() -> Any:
 
     seen = {"before": now()}
     ran = [run_block(each) for each in guide_blocks("host services")]
+    printed = ran[-1]["said"].partition("\nnext, run ")[2].splitlines()[1:]
+    ran += [run_block(command) for command in printed]
     seen["apply"] = now()
     ran.append(sh("pinfold", "host-services", "--remove", "-o", "json"))
     ran += [run_block(command) for command in json.loads(ran[-1]["said"])["next"]]

@@ -12,6 +12,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.systemd.cache import SUITE
 from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:node"), pytest.mark.timeout(3600)]
@@ -80,7 +81,8 @@ def test_cpuset_partition_of_another_program_is_not_treated_as_drift(everything:
 
 def assert_kept(reloaded: Seen) -> None:
     assert reloaded["code"] == 0
-    assert reloaded["control"] == "", "a set that was written past systemd is lost"
+    # systemd 252 discards a set that was written past it, and 257 leaves a slice's cpuset alone.
+    assert reloaded["control"] == {"bookworm": "", "trixie": "0"}[SUITE]
     assert reloaded["before"] == reloaded["at once"] == reloaded["later"]
     assert reloaded["repairs"] == []
 

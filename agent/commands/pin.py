@@ -49,6 +49,7 @@ from agent.policy.pods.cpu_preferences import (
 )
 from agent.policy.pods.host_workloads import (
     CONTAINER,
+    PIN_COMMAND_SECONDS,
     UNIT_ANNOTATION,
     is_host_workload,
     manifest_name,
@@ -60,7 +61,6 @@ from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.pin_commands import format_restart_command
 from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
-_SYSTEMD_TIMEOUT_SECONDS = 90.0  # daemon-reload can be slow on a busy machine
 _RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # for a large page cache to be dropped, or victims to stop
 # systemd 252 disables the controllers of a slice that no unit is configured to use, even if a service still runs in it.
 _KEEPS_LIMITS_VERSION = 257
@@ -224,7 +224,7 @@ def unpin(name: str, container: bool, socket: Path) -> int:
 
 
 def _create_host_clients(socket: Path) -> HostClients:
-    return HostClients(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
+    return HostClients(ControlClient(socket), SystemdBus(timeout_seconds=PIN_COMMAND_SECONDS))
 
 
 def pin_workload(

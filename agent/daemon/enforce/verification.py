@@ -18,8 +18,8 @@ from agent.policy.cgroups.verification import (
     NodeVerification,
     apply_grace_period,
 )
+from agent.policy.pods.host_workloads import PIN_COMMAND_SECONDS
 
-PIN_COMMAND_SECONDS = 90.0  # how long `pinfold pin` waits for systemd to load its drop-in
 _log = logging.getLogger("pinfold")
 
 

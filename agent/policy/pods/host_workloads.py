@@ -20,6 +20,7 @@ from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 
 CONTAINER = "main"
 UNIT_ANNOTATION = "pinfold.dev/unit"  # the service that should run in the slice; absent for containers
+PIN_COMMAND_SECONDS = 90.0  # how long `pinfold pin` waits for systemd; daemon-reload can be slow on a busy machine
 
 _NAME = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"  # an RFC 1123 label
 _UID = re.compile(rf"pin\.{_NAME}", re.ASCII)

@@ -139,6 +139,19 @@ def test_an_earlier_pin_keeps_its_cpus_where_the_shared_pool_has_a_minimum(host)
 
 
 @pytest.mark.long(light=True)
+def test_the_last_pin_of_a_memory_group_is_told_how_to_leave_it(host):
+    with History(host, memory_policy="Static") as history:
+        history.pin("cache", cpu="1", memory="2Gi")
+        history.pin("db", cpu="3", memory="256Mi")
+        history.unpin("cache")
+        command = "pinfold unpin db.service && systemctl try-restart db.service"
+        assert f"run `{command}`, then pin it again" in history.format_status()
+        history.follow(command)
+        history.pin("db", cpu="3", memory="256Mi")
+        assert read_nodes(history, "db") == ["0"]
+
+
+@pytest.mark.long(light=True)
 def test_a_resize_of_the_cpus_alone_leaves_the_memory_of_an_earlier_pin_as_it_is(history):
     history.pin("db", cpu="1", memory="1Gi")
     history.restart_agent(memory_policy="Static")

@@ -27,6 +27,8 @@ from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.grants import remove_all
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.pin_commands import advise_release
 from agent.policy.reconcile.devices import assume_unknown_gpus, with_claimed_devices
 from agent.policy.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
 from agent.policy.topologymanager.options import TopologyScope
@@ -159,5 +161,7 @@ def _describe_end(state: State, pod: Pod, group: NodeMask) -> str:
     members = set(_list_members(state.grants, group)) - {pod.uid}
     names = [record.pod.namespaced_name for uid, record in state.pods.items() if uid in members]
     if not members:
+        if is_host_workload(pod.uid):
+            return f"it is the last one in that group, so {advise_release(pod)}, then pin it again"
         return "recreate the pod, which is the last one in that group"
     return f"the group lasts until all its pods have left, including {join_names(names) or 'unknown pods'}"

@@ -16,7 +16,15 @@ class Trade(NamedTuple):
     reason: str
 
 
-_COMPACTNESS = ("sockets of the pod", "sockets", "NUMA nodes of the pod", "NUMA nodes", "caches despite the option")
+_NEED_ROOM = (
+    "sockets of the pod",
+    "sockets",
+    "NUMA nodes of the pod",
+    "NUMA nodes",
+    "CPUs without local memory",
+    "memory without local CPUs",
+    "caches despite the option",
+)
 
 TRADES = [
     Trade(
@@ -27,8 +35,14 @@ TRADES = [
     ),
     Trade(
         ("sockets", "NUMA nodes", "NICs without local CPUs"),
-        tuple(NEXT_POD + name for name in _COMPACTNESS),
+        tuple(NEXT_POD + name for name in _NEED_ROOM),
         0.1,
         "the pod is on fewer NUMA nodes, or beside its NIC, and so takes the room that the next pod had",
+    ),
+    Trade(
+        ("NUMA nodes",),
+        ("shared cores despite the option",),
+        0.1,
+        "a container that its init container no longer splits has only the cores of one NUMA node",
     ),
 ]

@@ -70,7 +70,7 @@ def test_doctor_warns_of_a_directory_that_the_group_cannot_enter(path: Path, tmp
     assert (finding["level"], f"{path.parent} has mode 0700" in finding["text"]) == ("warning", True)
 
 
-@pytest.mark.long
+@pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 @pytest.mark.parametrize("directory_group", [0, OTHER.gr_gid])
 @pytest.mark.parametrize("directory_mode", [0o700, 0o710, 0o701, 0o744, 0o751])

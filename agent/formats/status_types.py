@@ -211,7 +211,7 @@ class OptionalPodFields(TypedDict, total=False):
     waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
     claimedDevices: Annotated[list[ClaimedDeviceEntry], "The devices of its [claims](claims.md)."]
     unit: Annotated[str, "The service of a [pin](pins.md)."]
-    workloadState: Annotated[str, "`running`, `stopped` or `failed`, for the service or container of a pin."]
+    workloadState: Annotated[str, "`running`, `stopped` or `failed`, for a pin whose cgroups can be read."]
     memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
     splitInMemoryGroup: Annotated[
         str, "How its [CPUs are split](../concepts/pinned-memory.md#cpus-that-are-split-in-a-memory-group)."

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from agent.commands import explain, pods, status
 from agent.errors import AgentError
+from agent.node.cgroups.errors import CgroupError
 from tests.support.service_node import Node
 
 
@@ -85,3 +86,19 @@ def test_an_unknown_name_is_reported_as_it_was_typed(node, module, arguments):
     with pytest.raises(AgentError, match=f"/{arguments[-1]} not found") as raised:
         run(node, module, *arguments)
     assert raised.value.exit_status == 2
+
+
+def test_a_service_is_not_called_stopped_while_its_cgroups_cannot_be_read(node, monkeypatch):
+    def fail(*_):
+        raise CgroupError(node.folder, "cannot be read")
+
+    node.pin(cpu="1")
+    node.restart()
+    with monkeypatch.context() as broken:
+        broken.setattr(node.hierarchy, "children", fail)
+        node.host.agent.call("look", {})
+        (pod,) = json.loads(run(node, status, "db", "-ojson"))["pods"]
+        assert pod.get("workloadState") is None
+        assert "stopped" not in run(node, explain, "db")
+    node.host.agent.call("look", {})
+    assert read_state(node) == ("running", "running", "running")

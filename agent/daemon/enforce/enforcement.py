@@ -134,6 +134,11 @@ class Enforcement:
         return self._last.verdicts
 
     @property
+    def has_checked_containers(self) -> bool:
+        """Whether the last `apply` has got as far as `verdicts`."""
+        return self._last.has_finished
+
+    @property
     def located(self) -> Located:
         """The cgroups and tasks as the last `apply` found them, before its writes."""
         return self._last.located
@@ -299,6 +304,7 @@ class Enforcement:
             target=target,
             located=located,
             verdicts=verdicts,
+            has_finished=True,
             containers=containers,
             running=running,
             failed=(*faults, *result.starved),

@@ -36,6 +36,7 @@ class LastPass:
     target: EnforcementTarget | None = None  # None if the pass failed, or if the next must read all cgroups
     located: Located = field(default_factory=lambda: Located(CgroupSnapshot(), {}))  # before the writes
     verdicts: Mapping[ContainerCgroup, ContainerVerdict] = field(default_factory=dict)  # empty if the pass failed
+    has_finished: bool = False  # if not, a container without a verdict may be running
     containers: Instances = field(default_factory=dict)  # the kubelet's containers
     running: frozenset[ContainerCgroup] = frozenset()  # those that the pod status reported as running
     failed: tuple[CgroupKey, ...] = ()  # the cgroups that still differ; the next pass visits their pods

@@ -48,7 +48,8 @@ class ContainerVerifier:
         """
         pods = snapshot.state.pods
         pins = self._enforcement.slices.health if self._enforcement.slices is not None else self.verification.pins
-        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers, pins)
+        is_complete = self._enforcement.has_checked_containers
+        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers, pins, is_complete)
         if self._disabled or (inputs == self._inputs and not self._missing_since and not self._changing_since):
             return
         self._inputs = inputs
@@ -63,7 +64,7 @@ class ContainerVerifier:
             else (),
         )
         self._log_changes(snapshot, verdicts)
-        self.verification = replace(NodeVerification.from_verdicts(verdicts), pins=pins)
+        self.verification = replace(NodeVerification.from_verdicts(verdicts), pins=pins, is_complete=is_complete)
 
     def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
         now = self._clock()

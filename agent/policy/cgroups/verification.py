@@ -66,6 +66,7 @@ class NodeVerification:
     by_pod: Mapping[str, Mapping[str, ContainerVerdict]] = field(default_factory=dict)
     disabled: str = ""  # the reason why cgroup access is disabled; "" if it is enabled
     pins: PinHealth = field(default_factory=PinHealth)
+    is_complete: bool = False  # the cgroups could be read, so a pin that is missing from `by_pod` has no process
 
     @classmethod
     def from_verdicts(cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> NodeVerification:
@@ -108,8 +109,8 @@ class NodeVerification:
         return tuple(notes)
 
     def find_workload_state(self, pod: Pod) -> WorkloadState | None:
-        """Return the state of an admitted pin's service or container; None for another pod, or without cgroup access."""
-        if self.disabled or not is_host_workload(pod.uid):
+        """Return the state of an admitted pin's service or container; None for another pod, or if it is unknown."""
+        if not self.is_complete or not is_host_workload(pod.uid):
             return None
         if pod.uid in self.by_pod:
             return WorkloadState.RUNNING

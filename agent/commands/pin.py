@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import re
 import shlex
+import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
@@ -16,7 +19,7 @@ import yaml
 
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_socket_option, select_agent_to_change
-from agent.commands.output import print_line
+from agent.commands.output import print_line, print_lines
 from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
 from agent.commands.pin_result import describe_cpus, describe_memory, describe_next_step
 from agent.errors import AgentError, BadInputError
@@ -59,6 +62,7 @@ from agent.policy.pods.host_workloads import (
 )
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.pin_commands import format_restart_command
+from agent.process.interruptions import Interruptions
 from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
 _RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # for a large page cache to be dropped, or victims to stop
@@ -70,7 +74,7 @@ _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 @dataclass(frozen=True, slots=True)
 class HostClients:
-    """The dependencies of `pinfold pin`: clients for the agent and systemd, and the host's files and processes."""
+    """The dependencies of `pinfold pin`: clients for the agent and systemd, the host's files and processes, and signals."""
 
     agent: ControlClient
     systemd: SystemdBus
@@ -78,6 +82,7 @@ class HostClients:
     forbids_realtime: Callable[[], bool] = forbids_realtime_in_cgroups
     cgroups: Path = Path("/sys/fs/cgroup")
     affinities: AffinityReader = field(default_factory=AffinityReader)
+    interruptions: Interruptions = field(default_factory=Interruptions)
 
 
 def _parse_quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
@@ -174,8 +179,9 @@ def pin(
 
     With --container, allocate the CPUs for a Podman or Docker container, and print the --cgroup-parent option that the
     container needs. To resize a running workload, run the command again. An option that you omit keeps its
-    value. The exit status is 1 if the request does not fit. On error, all changes are rolled back. Requires root, cgroup
-    v2 and systemd.
+    value. The exit status is 1 if the request does not fit. After an error, Ctrl-C, SIGTERM or SIGHUP, all changes are
+    rolled back. If that could no longer restore the earlier allocation, an interrupted command finishes instead.
+    Requires root, cgroup v2 and systemd.
 
     \b
     Examples:
@@ -188,17 +194,18 @@ def pin(
         raise click.BadParameter("the container name is empty", param_hint="NAME")
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
     clients = _create_host_clients(select_agent_to_change(socket))
-    for line in pin_workload(
-        clients,
-        name,
-        sizes,
-        container=container,
-        queue=queue,
-        preemptible=preemptible,
-        preferences=preferences,
-        announce=print_line,
-    ):
-        print_line(line)
+    with clients.interruptions.handling():
+        lines = pin_workload(
+            clients,
+            name,
+            sizes,
+            container=container,
+            queue=queue,
+            preemptible=preemptible,
+            preferences=preferences,
+            announce=print_line,
+        )
+        _print_outcome(clients, lines)
     return 0
 
 
@@ -218,9 +225,21 @@ def unpin(name: str, container: bool, socket: Path) -> int:
       pinfold unpin --container shop
     """
     clients = _create_host_clients(select_agent_to_change(socket))
-    for line in unpin_workload(clients, name, container=container):
-        print_line(line)
+    with clients.interruptions.handling():
+        _print_outcome(clients, unpin_workload(clients, name, container=container))
     return 0
+
+
+def _print_outcome(clients: HostClients, lines: list[str]) -> None:
+    """Print what a finished command has changed. The command has succeeded even if its terminal has gone."""
+    if clients.interruptions.received is not None:
+        lines = [*lines, "Warning: the command was interrupted too late to undo the change"]
+    try:
+        print_lines(lines)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python writes the lines again when it exits
 
 
 def _create_host_clients(socket: Path) -> HostClients:
@@ -242,7 +261,7 @@ def pin_workload(
 
     queue, preemptible, preferences: None keeps the earlier value. An empty queue removes it.
     announce: prints a line before anything is changed.
-    Raises AgentError on failure, after rolling back the changed files.
+    Raises AgentError on failure, after rolling back the changed files. A signal rolls them back too.
     """
     clients.agent.call("pin-slice", {})  # fail early if the node does not support pinning
     service = "" if container else services.find_service_to_pin(clients.systemd, name)
@@ -274,7 +293,8 @@ def pin_workload(
     holders = (
         {uid: each for uid, each in _fetch_admitted_pods(clients).items() if uid in abandoned} if abandoned else {}
     )
-    is_admitted = _fetch_pod_status(clients, pod) is not None
+    status_before = _fetch_pod_status(clients, pod)
+    is_admitted = status_before is not None
     is_new = not is_admitted and not holders
     needs_preview = is_new or queue or MEMORY in resource_limits
     preview = clients.agent.call("explain", {"manifest": text})["pods"][0]["json"] if needs_preview else {}
@@ -305,6 +325,13 @@ def pin_workload(
                 _check_settings(clients, service, unit, path, text, knowledge)
         return is_reloaded
 
+    manifest_before = _read_file(path)
+
+    def roll_back_if_interrupted() -> None:
+        if clients.interruptions.received and _can_roll_back(clients, pod, manifest_before, status_before):
+            clients.interruptions.stop_if_received()
+
+    clients.interruptions.postpone()
     if not is_admitted and (holders or not preview["admitted"]):
         with ExitStack() as trial:  # a rollback cannot undo that other workloads were stopped
             set_slice(trial)
@@ -315,6 +342,7 @@ def pin_workload(
         # because a rollback cannot always return its CPUs.
         if not is_admitted:
             _apply_manifest(clients, pod, path, request, undo)
+            roll_back_if_interrupted()
         is_reloaded = set_slice(undo)
         if is_admitted:
             _apply_manifest(clients, pod, path, request, undo)
@@ -329,6 +357,7 @@ def pin_workload(
             )
         node = clients.agent.fetch_status()
         conflicts = select_problems(node, ProblemKind.CPU_CONFLICT, f"default/{pod}")
+        roll_back_if_interrupted()
         undo.pop_all()
     after = _fetch_admitted_pods(clients) if holders else {}
     displaced = [
@@ -432,14 +461,33 @@ def _read_other_pins(path: Path) -> list[Pod]:
 
 def _apply_manifest(clients: HostClients, pod: str, path: Path, request: Mapping[str, Any], undo: ExitStack) -> None:
     """Write the request's manifest, and wait until the agent has applied it. Raises AgentError if it does not."""
+    clients.interruptions.stop_if_received()
     _replace_file_with_rollback(path, request["manifest"], undo)
     _wait_for_agent(clients, pod, "pin-confirm", request)
+
+
+def _can_roll_back(clients: HostClients, pod: str, manifest: str | None, before: PodEntry | None) -> bool:
+    """Return whether the earlier manifest would give a pod exactly its earlier CPUs and memory.
+
+    For example, a pod that has shrunk may have lost its CPUs to a pod that was waiting.
+
+    manifest, before: the pod's manifest and status before the command; None if it had none.
+    """
+    if before is None:
+        return manifest is None  # a pod that was waiting would keep its new allocation
+    if manifest is None:  # an unpinned workload keeps its allocation until it stops
+        restored: Any = _fetch_pod_status(clients, pod) or before
+    else:
+        restored = clients.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
+    earlier = [(each["cpus"], each["memory"]) for each in before["containers"]]
+    return [(each["cpus"], each["memory"]) for each in restored["containers"]] == earlier
 
 
 def _wait_for_agent(clients: HostClients, pod: str, method: str, params: Mapping[str, Any]) -> None:
     """Repeat a request for as long as the agent is reclaiming memory or CPUs for the pod. Raises AgentError."""
     deadline = time.monotonic() + _RECLAIM_SECONDS
     while clients.agent.call(method, params).get("reclaiming"):
+        clients.interruptions.stop_if_received()
         if time.monotonic() > deadline:
             why = f"{RECLAIM_IN_PROGRESS}, or evicted pods are still stopping"
             raise PinRejectedError(f"pod default/{pod} has not got its resources: {why}", hint="run the command again")
@@ -463,6 +511,7 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
     before = None
     with suppress(AgentNotRunningError):
         before = clients.agent.fetch_status()
+    clients.interruptions.postpone()  # to the end, because another pod may get the CPUs at once
     with ExitStack() as undo:
         if service:  # first, because the service must not start in the slice once its CPUs are released
             _remove_drop_in(clients, pod, drop_in, undo, has_manifest=has_manifest)
@@ -616,10 +665,13 @@ def _set_service_slice(clients: HostClients, service: str, slice_name: str, text
     return True
 
 
+def _read_file(path: Path) -> str | None:
+    return path.read_text(errors="replace") if exists(path) else None
+
+
 def _replace_file_with_rollback(path: Path, text: str | None, undo: ExitStack) -> None:
-    before = path.read_text(errors="replace") if exists(path) else None
+    undo.callback(_write_or_remove_file, path, _read_file(path))  # first, because a write can fail after its rename
     _write_or_remove_file(path, text)
-    undo.callback(_write_or_remove_file, path, before)
 
 
 def _write_or_remove_file(path: Path, text: str | None) -> None:

@@ -113,6 +113,7 @@ if command -v systemd-sysusers > /dev/null; then
     systemd-sysusers
     systemd-tmpfiles --create /etc/tmpfiles.d/pinfold.conf
 fi
+"$prefix/bin/python" -I -m agent.installation.guards
 if [ -d /run/systemd/system ]; then
     # A reload clears memory.oom.group in containers.
     grouped=$(grep -rlsx 1 --include=memory.oom.group /sys/fs/cgroup | grep '\.scope/[^/]*$' || true)

@@ -36,7 +36,7 @@ from agent.model.problems import ProblemKind
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.queue import QUEUE_LABEL, Preemptibility
 from agent.model.verdicts import format_cause
-from agent.node import host_services, services
+from agent.node import host_services, services, stop_guards
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
 from agent.node.cgroups.slices import UNIT_DIRECTORY
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
@@ -59,6 +59,7 @@ from agent.policy.pods.host_workloads import (
     pod_name,
     pod_uid,
     systemd_service_for_pod,
+    uid_of_workload_slice,
 )
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.pin_commands import format_restart_command
@@ -338,6 +339,10 @@ def pin_workload(
     started = time.time()
     with ExitStack() as undo:
         undo.callback(_request_reconcile, clients)
+        # First, because systemd reads a slice's files when it loads the slice.
+        guards = stop_guards.list_missing_guards(clients.units, unit_cgroup(unit, "").split("/"))
+        undo.callback(stop_guards.remove_guards, guards)
+        stop_guards.write_guards(guards)
         # A service must not start in a slice without CPUs, so a new pod is admitted first. Any other is changed last,
         # because a rollback cannot always return its CPUs.
         if not is_admitted:
@@ -513,6 +518,11 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         before = clients.agent.fetch_status()
     clients.interruptions.postpone()  # to the end, because another pod may get the CPUs at once
     with ExitStack() as undo:
+        guards = [
+            each for each in stop_guards.list_guards(clients.units) if uid_of_workload_slice(each.name) == pod_uid(pod)
+        ]
+        undo.callback(stop_guards.write_guards, guards)
+        stop_guards.remove_guards(guards)
         if service:  # first, because the service must not start in the slice once its CPUs are released
             _remove_drop_in(clients, pod, drop_in, undo, has_manifest=has_manifest)
         _write_or_remove_file(path, None)

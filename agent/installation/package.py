@@ -18,6 +18,7 @@ from agent.errors import AgentError
 from agent.installation.affinities import preserving_affinities
 from agent.installation.environment import COMMAND_LINK, COPIES, find_environment
 from agent.installation.first_config import adapt_example
+from agent.installation.guards import add_guards
 from agent.installation.host import CONFIG_DIRECTORY, ONLY_THIS_UNIT, PLUGIN_UNIT, UNIT, Host, SystemctlError, read_link
 from agent.installation.pins import add_inhibitor_checks
 from agent.installation.settings import find_config_file, read_config
@@ -42,7 +43,8 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     yield from _take_over(host)
     host.reload_systemd()  # first, because the unit may name the configuration file
     config, is_valid = read_config(find_config_file(host), {"node.root": str(host.root)})
-    if is_valid and add_inhibitor_checks(host, Path(config.state.directory)):
+    is_updated = is_valid and add_inhibitor_checks(host, Path(config.state.directory))
+    if add_guards(host, config) or is_updated:
         host.reload_systemd()
     kubelet = locate_kubelet(config)
     if is_first and not was_in_use:  # an agent that has run without a configuration file keeps the defaults

@@ -33,8 +33,8 @@ _RUNS_EXEC = re.compile(r"^\s*Exec\w+=.*\bpinfold\s+exec\s", re.MULTILINE)
 
 def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iterator[Step]:
     """Yield the steps that delete the drop-ins, the manifests and the saved slice properties of `pinfold pin`."""
-    yield from deletions(_written_by_pin(host.path(UNIT_DIRECTORY), "*.d/*pinfold*.conf"), prune=1)
-    yield from deletions(_written_by_pin(manifests, "pin-*.yaml"))
+    yield from deletions(list_written_by_pin(host.path(UNIT_DIRECTORY), "*.d/*pinfold*.conf"), prune=1)
+    yield from deletions(list_written_by_pin(manifests, "pin-*.yaml"))
     for directory in map(host.path, _PROPERTY_DIRECTORIES):
         for stem in dict.fromkeys(exec_slice(each).stem for each in (parent, PARENT)):
             slices = sorted(
@@ -57,7 +57,8 @@ def add_inhibitor_checks(host: Host, state_directory: Path) -> bool:
     return is_changed
 
 
-def _written_by_pin(directory: Path, pattern: str) -> list[Path]:
+def list_written_by_pin(directory: Path, pattern: str) -> list[Path]:
+    """Return the matching files that have the header comment of `pinfold pin`."""
     return [path for path in sorted(directory.glob(pattern)) if read_text(path).startswith(PIN_MARK)]
 
 

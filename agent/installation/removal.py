@@ -27,6 +27,7 @@ from agent.file_types import exists, is_dir
 from agent.installation import pins
 from agent.installation.affinities import preserving_affinities, read_command_affinities
 from agent.installation.environment import COPIES, find_environment
+from agent.installation.guards import lift_guards
 from agent.installation.host import (
     CONFIG_DIRECTORY,
     ONLY_THIS_UNIT,
@@ -211,6 +212,7 @@ class Removal:
             for group in groups:
                 yield Step(f"lift the limits of {group}", partial(pins.lift_limits, host, hierarchy, group))
             groups = [*filter(hierarchy.exists, (parent, exec_slice(parent))), *groups]
+        yield from lift_guards(host, groups)  # first, because its reload must leave the services in their slices
         manifests = host.path((self.config.sources.manifests or ManifestsSource()).path)
         drop_ins = [] if keep_host_services else pins.find_host_service_drop_ins(host)
         yield from (files := [*pins.delete_pin_files(host, manifests, parent), *deletions(drop_ins, prune=1)])

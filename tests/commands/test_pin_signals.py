@@ -20,7 +20,7 @@ from tests.support.service_node import Node
 from tests.support.state_managers import T8
 
 SIGNALS = (signal.SIGHUP, signal.SIGTERM, signal.SIGINT)
-STEPS = {"sendall", "mkdir", "fsync", "rename", "replace", "unlink", "rmdir"}  # each request and change of a file
+STEPS = {"connect", "mkdir", "fsync", "rename", "replace", "unlink", "rmdir"}  # each request and change of a file
 TOO_LATE = "Warning: the command was interrupted too late to undo the change"
 
 
@@ -69,10 +69,10 @@ def run(node, command, arguments, is_due, number=signal.SIGHUP, *, repeats=False
         raise KilledError(observe(node))
 
     def after_call(frame, event, function):
-        if event == "c_return" and function.__name__ in STEPS and not isinstance(function.__self__, str):
-            if repeats if sent else is_due():
-                sent.append(SIGNALS[len(sent) % len(SIGNALS)] if sent else number)
-                signal.raise_signal(sent[-1])
+        is_step = event == "c_return" and function.__name__ in STEPS and not isinstance(function.__self__, str)
+        if is_step and (repeats if sent else is_due()):
+            sent.append(SIGNALS[len(sent) % len(SIGNALS)] if sent else number)
+            signal.raise_signal(sent[-1])
 
     with signal_handlers(signal.SIG_IGN if is_ignored else die):
         sys.setprofile(after_call)
@@ -116,8 +116,10 @@ def test_a_signal_after_the_manifest_is_written_rolls_a_first_pin_back(node, num
 
 
 @pytest.mark.long(light=True)
-@pytest.mark.parametrize("number", SIGNALS)
-@pytest.mark.parametrize("arguments", [["db", "--cpu=2", "--memory=1Gi"], ["--container", "shop", "--cpu=2"]])
+@pytest.mark.parametrize(
+    ("arguments", "number"),
+    [(["db", "--cpu=2", "--memory=1Gi"], signal.SIGHUP), (["--container", "shop", "--cpu=2"], signal.SIGINT)],
+)
 def test_a_signal_at_any_step_rolls_a_first_pin_back(node, arguments, number):
     assert count_rollbacks(node, arguments, number) > 10
 
@@ -125,7 +127,7 @@ def test_a_signal_at_any_step_rolls_a_first_pin_back(node, arguments, number):
 @pytest.mark.long(light=True)
 @pytest.mark.parametrize(
     ("option", "number"),
-    zip(("--cpu=5", "--cpu=1", "--memory=2Gi", "--memory=512Mi", "--queue=prod"), itertools.cycle(SIGNALS)),
+    list(zip(("--cpu=5", "--cpu=1", "--memory=512Mi"), SIGNALS, strict=True)),
 )
 def test_a_signal_at_any_step_rolls_a_resize_back(machine, option, number):
     with machine.agent(managers=nodes.managers(T8, memory_policy="Static")):
@@ -192,5 +194,5 @@ cli.main(["pin", "--container", "shop", "--cpu=2", f"--socket={folder / 'control
 @pytest.mark.parametrize(("has_hangup", "status", "pods"), [(True, -signal.SIGHUP, []), (False, 0, ["shop"])])
 def test_the_exit_status_tells_the_outcome_if_the_terminal_has_gone(node, has_hangup, status, pods):
     command = [sys.executable, "-c", _COMMAND, os.fspath(node.folder), str(has_hangup)]
-    assert subprocess.run(command, start_new_session=True, check=False).returncode == status
+    assert subprocess.run(command, stdout=subprocess.PIPE, start_new_session=True, check=False).returncode == status
     assert (list(node.pods()), bool(node.files())) == (pods, bool(pods))

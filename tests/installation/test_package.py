@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -11,7 +12,7 @@ from agent.daemon.decide.rules import build_local_rules
 from agent.installation.host import PACKAGED_UNIT
 from agent.installation.package import configure
 from agent.model.cpuset import CPUSet
-from agent.node.services import format_drop_in
+from agent.node.services import PIN_MARK, format_drop_in
 from agent.setup.whole_cores import find_unreserved_siblings
 from tests.installation.hosts import ENABLEMENT, PLUGIN_ENABLEMENT, FakeHost
 from tests.support.agents import TWO_SOCKETS
@@ -19,6 +20,7 @@ from tests.support.files import copy_fixture
 
 CONFIG = "/etc/pinfold/config.yaml"
 UNIT_FILE = "/etc/systemd/system/pinfold.service"
+GUARD = "/etc/systemd/system/pinfold.slice.d/10-pinfold.conf"
 
 
 @pytest.fixture
@@ -98,7 +100,22 @@ def test_upgrade_respects_the_unit_and_changes_no_file(host: FakeHost, state: st
         host.link(name, target)
     before = host.files()
     install(host, is_first=False)
-    assert (host.jobs, host.files()) == (jobs, before)
+    assert (host.jobs, host.files()) == (jobs, {**before, GUARD: ANY})
+
+
+def test_upgrade_guards_the_existing_pins_and_commands_against_a_pattern(host: FakeHost) -> None:
+    for name in ("my-db", "own"):
+        host.write(f"/etc/pinfold/manifests/pin-{name}.yaml", PIN_MARK)
+    host.write("/etc/systemd/system/pinfold-pin.own.slice", "[Slice]\nTasksMax=9\n")
+    for unit in ("pinfold-pod1.slice", "pinfold-1.main.scope", "pinfold-pin.own-libpod_pod_1.slice", "other.scope"):
+        host.write(f"/run/systemd/transient/{unit}")
+    install(host, is_first=False)
+    assert {name for name, text in host.files().items() if "RefuseManualStop=yes" in text} == {
+        GUARD,
+        "/etc/systemd/system/pinfold-pin.my_db.slice",
+        "/run/systemd/transient/pinfold-pod1.slice.d/10-pinfold.conf",
+        "/run/systemd/transient/pinfold-1.main.scope.d/10-pinfold.conf",
+    }
 
 
 def test_unit_that_was_masked_in_advance_is_not_enabled(host: FakeHost) -> None:
@@ -165,6 +182,7 @@ def test_takeover_leaves_only_links_that_lead_to_the_package(host: FakeHost, pre
         CONFIG: "reservedSystemCPUs: '0-1'\n",
         f"{UNIT_FILE}.d/override.conf": "[Service]\nNice=-1\n",
         ENABLEMENT: PACKAGED_UNIT,
+        GUARD: ANY,
         "/usr/local/bin/pinfold": f"{prefix}/bin/pinfold",
     }
     assert (files[f"{prefix}/bin/pinfold"], host.jobs) == ("/usr/bin/pinfold", ["restart"])

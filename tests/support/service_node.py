@@ -22,6 +22,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
+from agent.node.stop_guards import list_missing_guards, write_guards
 from agent.policy.pods.cpu_preferences import parse_preferences
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
@@ -81,6 +82,8 @@ class Node:
         )
         agent = ControlClient(folder / "control.sock")
         self.host = HostClients(agent, self.bus, folder / "system", lambda: False, self.kernel.root, self.affinities)
+        self.installed = list_missing_guards(self.host.units, [ROOT.name])
+        write_guards(self.installed)
         self.others = {}  # the properties of other units
         self.announce = lambda line: None  # receives what `pinfold pin` prints before it changes anything
         self.db, self.overriding_slice, self.active = dict(SERVICE), "", set()
@@ -210,4 +213,4 @@ class Node:
 
     def files(self):
         found = (path for folder in (self.manifests, self.host.units, self.saved) for path in folder.rglob("*"))
-        return {path: path.read_text() for path in found if path.is_file()}
+        return {path: path.read_text() for path in found if path.is_file() and path not in self.installed}

@@ -7,24 +7,13 @@ from __future__ import annotations
 
 import json
 import os
-import platform
-import shutil
-import sysconfig
-from pathlib import Path
 
 import pytest
 
-from tests.systemd import cache, container
+from tests.systemd.two_boots import run_two_boots, step
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("nspawn"), pytest.mark.timeout(1500)]
 
-PROGRAM = """\
-import os, sys
-os.environ["PYTHONPATH"] = "/source:/packages"
-sys.path[:0] = ["/source", "/packages"]
-from tests.systemd.evictions import twin
-twin.main()
-"""
 SEEDS = json.loads(os.environ.get("PINFOLD_UNIT_SEEDS", "[14, 18]"))
 VICTIMS = ("cache.service", "web.service", "nightly.service", "crawler.service")
 OF_CACHE = "api.service, both.service, exporter.service, portal.socket, srv.mount, stack.target, worker@1.service"
@@ -32,27 +21,7 @@ OF_CACHE = "api.service, both.service, exporter.service, portal.socket, srv.moun
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
-    if os.geteuid() != 0 or not all(map(shutil.which, ("systemd-nspawn", "mmdebstrap"))):
-        pytest.skip("needs root, systemd-nspawn and mmdebstrap")
-    if not platform.python_version().startswith(f"{cache.PYTHON}."):
-        pytest.skip(f"needs Python {cache.PYTHON}, because the container uses this environment's packages")
-    job, out = (tmp_path_factory.mktemp(name) for name in ("job", "out"))
-    (job / "inside.py").write_text(PROGRAM)
-    (job / "seeds").write_text(json.dumps(SEEDS))
-    binds = {"/source": cache.REPOSITORY, "/packages": Path(sysconfig.get_path("purelib"))}
-    disk = {
-        path: tmp_path_factory.mktemp("disk") for path in ("/etc/pinfold", "/etc/systemd/system", "/var/lib/pinfold")
-    }
-    for _ in range(2):
-        container.boot(cache.root_file_system(), job, out, binds, f"pinfold-evictions-{os.getpid()}", disk=disk)
-    assert (out / "results.json").exists(), (out / "log").read_text()
-    return json.loads((out / "results.json").read_text())
-
-
-def step(results, name):
-    errors = [result["error"] for result in results.values() if "error" in result]
-    assert name in results and "error" not in results[name], errors  # noqa: PT018 - one cause
-    return results[name]
+    return run_two_boots("evictions.twin", {"seeds": json.dumps(SEEDS)}, tmp_path_factory)
 
 
 def select_active(seen):

@@ -75,7 +75,7 @@ class ExecUnits:
 
     def stop_slice(self, group: PurePosixPath) -> None:
         """Stop the systemd slice of a pod that has no processes, which also stops its scopes. Raises SystemdError."""
-        self._bus.stop(group.name)
+        self._bus.stop_own_slice(group.name)
 
     def _ensure_scope(self, group: PurePosixPath, container_settings: Settings, process: Process) -> bool:
         """Start the container's systemd scope if necessary, and return whether the scope contains a process."""

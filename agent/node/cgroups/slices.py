@@ -273,7 +273,7 @@ class WorkloadSlices:
             return  # stopping the slice would stop a service that is just restarting in it
         self._bus.revert_unit_files(group.name)
         if is_active:
-            self._bus.stop(group.name)
+            self._bus.stop_own_slice(group.name)
         elif self._hierarchy.exists(group):
             self._hierarchy.remove(group)
 

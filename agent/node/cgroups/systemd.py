@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,7 +23,7 @@ from jeepney.auth import AuthenticationError
 from agent.node.cgroups.dbus import Connection
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.preserve import preserve_oom_groups
-from agent.policy.cgroups.systemd_units import Property
+from agent.policy.cgroups.systemd_units import Property, needs_stop_guard
 from agent.policy.pods.host_workloads import uid_of_workload_slice
 
 PRIVATE_SOCKET = "run/systemd/private"  # root only; available from early boot, and needs no D-Bus daemon
@@ -65,6 +66,10 @@ class UnitExistsError(SystemdError):
     hint = "stop the unit with `systemctl stop` if its processes are no longer needed"
 
 
+class OnlyByDependencyError(SystemdError):
+    """The unit sets `RefuseManualStart=` or `RefuseManualStop=`."""
+
+
 class UnknownPropertyError(SystemdError):
     """This version of systemd does not have the requested property."""
 
@@ -82,6 +87,7 @@ class SystemdPermissionError(SystemdError):
 _KINDS: dict[str, type[SystemdError]] = {
     f"{_NAME}.NoSuchUnit": NoSuchUnitError,
     f"{_NAME}.UnitExists": UnitExistsError,
+    f"{_NAME}.OnlyByDependency": OnlyByDependencyError,
     "org.freedesktop.DBus.Error.UnknownProperty": UnknownPropertyError,
     "org.freedesktop.DBus.Error.UnknownMethod": UnsupportedCallError,
     "org.freedesktop.DBus.Error.AccessDenied": SystemdPermissionError,
@@ -251,7 +257,7 @@ class SystemdBus:
         """Ask systemd to start units in one transaction, so that their order applies. Raises SystemdError.
 
         name: of a transient service that wants the units, and ends at once.
-        suppressed: inactive units that must not be pulled in.
+        suppressed: units that must not be pulled in. systemd stops those that are active.
         """
         properties = [
             ("Description", ("s", description)),
@@ -281,7 +287,16 @@ class SystemdBus:
         """Request that a unit and all its processes be stopped. Raises SystemdError."""
         self._call(unit, _MANAGER, "StopUnit", "ss", (unit, "replace"))
 
+    def stop_own_slice(self, unit: str) -> None:
+        """Request the stop of one of pinfold's slices, even if it has a stop guard. Raises SystemdError."""
+        try:
+            self.stop(unit)
+        except OnlyByDependencyError:  # a conflict is such a dependency
+            self.start_together(f"pinfold-stop-{secrets.token_hex(4)}.service", "Remove a slice of pinfold", (), [unit])
+
     def _start_transient_unit(self, unit: str, properties: Sequence[Any]) -> None:
+        if needs_stop_guard(unit):  # see `agent.node.stop_guards`
+            properties = [*properties, ("RefuseManualStop", ("b", True))]
         self._call(unit, _MANAGER, "StartTransientUnit", _TRANSIENT_SIGNATURE, (unit, "fail", properties, []))
 
     def _get_manager_property(self, name: str) -> str:

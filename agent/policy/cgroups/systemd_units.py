@@ -49,6 +49,11 @@ def unit_of(group: PurePosixPath) -> str | None:
     return group.name if all(part.endswith(".slice") for part in group.parts[:-1]) else None
 
 
+def needs_stop_guard(unit: str) -> bool:
+    """Return whether the pattern 'pinfold*', with which administrators mean the agent, matches this slice or scope."""
+    return unit.startswith("pinfold") and unit.endswith((".slice", ".scope"))
+
+
 def properties_of(settings: Settings) -> tuple[Property, ...]:
     """Convert cgroup settings to systemd unit properties. A quota is rounded up to a whole percent, as runc does."""
     found: list[Property] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import time
+import traceback
 from contextlib import suppress
 from pathlib import Path
 
@@ -153,3 +154,16 @@ def settle(names=()):
 
 def list_problems():
     return [problem for problem in status()["problems"] if "directly" not in problem]  # the controllers are simulated
+
+
+def run_steps(boots):
+    """Run the steps of this boot, and add their results to /out/results.json."""
+    path = Path("/out/results.json")
+    results = json.loads(path.read_text()) if path.exists() else {}
+    for step in boots[bool(results)]:
+        try:
+            results[step.__name__] = step()
+        except Exception:  # noqa: BLE001 - the test reports it
+            results[step.__name__] = {"error": traceback.format_exc() + run("journalctl", "-n60").stdout}
+            break
+    path.write_text(json.dumps(results))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import socket
-import traceback
 from pathlib import Path
 
 from tests.systemd.evictions import graphs, host
@@ -227,16 +226,3 @@ BOOTS = (
     (before, evicted, started_by_others, returned, cancelled, released, obstacles, protected_pin, before_reboot),
     (rebooted, returned_after_reboot, released_offline, unpinned, restarted, removed, random_graphs),
 )
-
-
-def main():
-    """Run the steps of this boot, and add their results to /out/results.json."""
-    path = Path("/out/results.json")
-    results = json.loads(path.read_text()) if path.exists() else {}
-    for step in BOOTS[bool(results)]:
-        try:
-            results[step.__name__] = step()
-        except Exception:  # noqa: BLE001 - the test reports it
-            results[step.__name__] = {"error": traceback.format_exc() + host.run("journalctl", "-n60").stdout}
-            break
-    path.write_text(json.dumps(results))

@@ -1,0 +1,51 @@
+"""Runs a scenario with the checkout's code in a container, across two boots. See `evictions/host.py`."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import shutil
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from tests.systemd import cache, container
+
+PROGRAM = """\
+import os, sys
+os.environ["PYTHONPATH"] = "/source:/packages"
+sys.path[:0] = ["/source", "/packages"]
+from tests.systemd.evictions.host import run_steps
+from tests.systemd.{module} import BOOTS
+run_steps(BOOTS)
+"""
+
+
+def run_two_boots(module, files, tmp_path_factory):
+    """Return the results of the module's `BOOTS`, by step.
+
+    files: the text of each file in /job.
+    """
+    if os.geteuid() != 0 or not all(map(shutil.which, ("systemd-nspawn", "mmdebstrap"))):
+        pytest.skip("needs root, systemd-nspawn and mmdebstrap")
+    if not platform.python_version().startswith(f"{cache.PYTHON}."):
+        pytest.skip(f"needs Python {cache.PYTHON}, because the container uses this environment's packages")
+    job, out = (tmp_path_factory.mktemp(name) for name in ("job", "out"))
+    for name, text in {"inside.py": PROGRAM.format(module=module), **files}.items():
+        (job / name).write_text(text)
+    binds = {"/source": cache.REPOSITORY, "/packages": Path(sysconfig.get_path("purelib"))}
+    disk = {
+        path: tmp_path_factory.mktemp("disk") for path in ("/etc/pinfold", "/etc/systemd/system", "/var/lib/pinfold")
+    }
+    for _ in range(2):
+        container.boot(cache.root_file_system(), job, out, binds, f"pinfold-boots-{os.getpid()}", disk=disk)
+    assert (out / "results.json").exists(), (out / "log").read_text()
+    return json.loads((out / "results.json").read_text())
+
+
+def step(results, name):
+    errors = [result["error"] for result in results.values() if "error" in result]
+    assert name in results and "error" not in results[name], errors  # noqa: PT018 - one cause
+    return results[name]

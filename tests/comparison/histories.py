@@ -51,18 +51,22 @@ class History(Life):
         topology = regular(numa * size, sockets=2, numa=numa, smt=2, cache_cores=4)
         self.hardware = machine(topology, 64, {node: tuple(row) for node, row in distances.items()})
         options = random.sample(CPU_OPTIONS[: -1 if setting == "two sockets" else None], random.choice([0, 1]))
+        reserved = CPUSet.of([0])
+        if reserves_everywhere := seed // len(SETTINGS) % 3 == 2:  # no NUMA node then has room for its own size
+            reserved = CPUSet.of(cpu for mask in topology.numa_masks.values() for cpu in list(CPUSet(mask))[:2])
+        reserved = topology.whole_cores_of(reserved)
         self.config = replace(
             self.config,
             **SETTINGS[setting],
             cpu_options=dict.fromkeys(options, "true"),
             topology_options={},
             feature_gates={**self.config.feature_gates, "CPUManagerPolicyAlphaOptions": True},
-            reserved_cpus=topology.whole_cores_of(CPUSet.of([0])),
+            reserved_cpus=reserved,
             isolated_cpus=CPUSet(),
         )
         self.step = 2 if "full-pcpus-only" in options or random.random() < 0.7 else 1
         self.source = "manifests" if random.random() < 0.1 else "kubelet"
-        self.capacity = capacity(f"cpu={numa * size - 2} memory={numa * 64 - 3}Gi {HUGE}=2Gi")
+        self.capacity = capacity(f"cpu={numa * size - len(reserved)} memory={numa * 64 - 3}Gi {HUGE}=2Gi")
         gpu, nic = ("gpu.example.com", "vf.example.com") if random.random() < 0.2 else ("a.io/gpu", "a.io/vf")
         gpu_nodes = list(random.choice([self.nodes, self.nodes[numa > 2 :: 1 + (numa > 2)]]))
         nic_nodes = random.choice([[0], [numa - 1], [0, numa // 2]])
@@ -70,7 +74,8 @@ class History(Life):
         if self.source != "kubelet" or random.random() < 0.15:
             self.inventory = {}
         self.assigned, self.state = {}, State(EPOCH)
-        self.label = f"seed {seed}: {numa} x {size} CPUs, {', '.join([setting, *options, self.source])}"
+        traits = [setting, *options, self.source, *["two reserved cores on each NUMA node"] * reserves_everywhere]
+        self.label = f"seed {seed}: {numa} x {size} CPUs, {', '.join(traits)}"
 
     def reconcile(self) -> None:
         """The caller of `list_questions` decides."""

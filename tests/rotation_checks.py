@@ -37,18 +37,6 @@ DEVICE_PLUGIN = (
 # A group has either cluster checks or virtual machines, because both at once delay the other stages (`estimate_minutes`).
 # Most of the stage `vm:kubelet` always runs. The check of that name adds steps to it.
 CHECKS = {
-    "page-cache": Check(
-        "1",
-        2,
-        "vm:kubelet",
-        (
-            "agent/daemon/memory_holds.py",
-            "agent/node/memory_cgroups.py",
-            "agent/policy/cgroups/memory_holds.py",
-            "tests/node_vm/inside_page_cache.py",
-        ),
-        runs_on_oldest=False,
-    ),
     "chart-upgrade": Check(
         "1",
         5,
@@ -72,6 +60,18 @@ CHECKS = {
         ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py"),
     ),
     "pythons": Check("2", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "page-cache": Check(
+        "2",
+        3,
+        "vm:kubelet",
+        (
+            "agent/daemon/memory_holds.py",
+            "agent/node/memory_cgroups.py",
+            "agent/policy/cgroups/memory_holds.py",
+            "tests/node_vm/inside_page_cache.py",
+        ),
+        runs_on_oldest=False,
+    ),
     "real-pages": Check(
         "2",
         10,

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -57,13 +58,16 @@ class Database:
         return process
 
     def report(self, allocated_mib: int, actual_mib: int) -> None:
+        self.node.kubelet.pods["db"] = self.describe(allocated_mib, actual_mib)
+
+    def describe(self, allocated_mib: int, actual_mib: int) -> dict[str, Any]:
         allocated, actual = ({"cpu": "500m", "memory": f"{mib}Mi"} for mib in (allocated_mib, actual_mib))
         listed = self.node.kubelet.pods["db"]
         (status,), (container,) = listed["status"]["containerStatuses"], listed["spec"]["containers"]
         status = status | {"allocatedResources": allocated, "resources": {"requests": actual, "limits": actual}}
         error = {"type": "PodResizeInProgress", "status": "True", "reason": "Error", "message": "cannot decrease"}
         conditions = [error] if allocated != actual else []
-        self.node.kubelet.pods["db"] = listed | {
+        return listed | {
             "spec": {"containers": [container | {"resources": {"requests": allocated, "limits": allocated}}]},
             "status": {"qosClass": "Guaranteed", "containerStatuses": [status], "conditions": conditions},
         }
@@ -94,14 +98,29 @@ class Database:
         assert (self.reader.poll(), self.count_oom_kills()) == (None, 0)
 
 
+class PodLevelDatabase(Database):
+    """Only the pod has a size. Its status is that of Kubernetes 1.35, which can resize such a pod."""
+
+    def describe(self, allocated_mib: int, actual_mib: int) -> dict[str, Any]:
+        listed = super().describe(allocated_mib, actual_mib)
+        (status,), (container,) = listed["status"]["containerStatuses"], listed["spec"]["containers"]
+        sizes = {key: status[key] for key in ("allocatedResources", "resources")}
+        inherited = {"allocatedResources": {}, "resources": {"limits": status["resources"]["limits"]}}
+        return listed | {
+            "spec": {"resources": container["resources"], "containers": [container | {"resources": {}}]},
+            "status": listed["status"] | sizes | {"containerStatuses": [status | inherited]},
+        }
+
+
 @pytest.fixture
-def db(beside: KubeletNode, tmp_path: Path) -> Iterator[Database]:  # noqa: F811
+def db(request: pytest.FixtureRequest, beside: KubeletNode, tmp_path: Path) -> Iterator[Database]:  # noqa: F811
     if beside.kubelet.hierarchy.version != 1:
         pytest.skip("tests/node_vm covers cgroup v2")
     with ExitStack() as stack:
-        yield Database(beside, tmp_path, stack)
+        yield getattr(request, "param", Database)(beside, tmp_path, stack)
 
 
+@pytest.mark.parametrize("db", [Database, PodLevelDatabase], indirect=True)
 def test_usage_of_a_reader_stays_below_the_new_limit_until_the_kubelet_has_written_it(db: Database) -> None:
     db.hold()
     assert db.start("cat file > /dev/null").wait() == 0

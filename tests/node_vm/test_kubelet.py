@@ -14,7 +14,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
 
 Then `inside_twin.py` runs the same seeded pods under the static kubelet and under pinfold.
 `inside_memory.py` fills a NUMA node, with and without pinfold. `inside_ways_out.py` resizes pods after pinfold has left.
-`inside_page_cache.py` lowers a memory limit that is full of page cache.
+`inside_page_cache.py` lowers memory limits that are full of page cache.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
 from tests.node_vm.inside_memory import CACHE_MIB, HUGE_MIB, PROGRAM_MIB
-from tests.node_vm.inside_page_cache import LAST_MIB
+from tests.node_vm.inside_page_cache import LAST_MIB, LAST_POD_LEVEL_MIB
 from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
@@ -138,14 +138,25 @@ def test_component_restart_does_not_move_or_restart_containers(everything: Seen,
 
 
 @pytest.mark.exhaustive("page-cache")
-def test_memory_decrease_completes_while_a_program_refills_the_page_cache(everything: Seen) -> None:
+@pytest.mark.parametrize(
+    ("pod", "limits"),
+    [
+        ("db", [LAST_MIB, 64]),  # its init container has 64Mi
+        ("sidecar", [LAST_MIB, LAST_MIB, 2 * LAST_MIB]),
+        ("pod-level", [LAST_MIB, LAST_MIB, LAST_POD_LEVEL_MIB]),
+    ],
+)
+def test_memory_decrease_completes_while_programs_refill_the_page_cache(
+    everything: Seen, pod: str, limits: list[int]
+) -> None:
     seen = step(everything, "page_cache")
-    assert (seen["limit"], seen["harm"]) == (LAST_MIB, {"restarts": 0, "kills": 0, "reader": None})
+    assert (seen[pod]["limits"], seen[pod]["restarts"]) == (limits, 0)
+    assert (seen[pod]["stopped readers"], seen["kills"]) == ([], 0)
 
 
 @pytest.mark.exhaustive("page-cache")
 def test_program_that_outgrows_its_new_limit_during_a_hold_gets_its_memory(everything: Seen) -> None:
-    seen = step(everything, "page_cache")["allocation"]
+    seen = step(everything, "page_cache")["db"]["allocation"]
     assert (seen["high"], seen["events"]["oom_kill"]) == ("max", "0")
 
 

@@ -112,6 +112,8 @@ CHECKS = {
         (
             "agent/daemon/host_queues/",
             "agent/installation/",
+            "agent/node/slice_settings.py",
+            "agent/policy/cgroups/slice_",
             "agent/policy/host_units/",
             "docs/guides/install.md",
             "docs/guides/standalone.md",

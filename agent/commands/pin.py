@@ -271,7 +271,7 @@ def pin_workload(
     unit, abandoned = str(answer["slice"]), answer.get("abandoned", ())  # older agents do not send this field
     if service:
         with clients.systemd.reuse_connection():
-            services.check_pinnable(clients.systemd, service, unit)
+            services.check_pinnable(clients.systemd, service)
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
     if before is None and _fetch_pod_status(clients, pod) is not None:
@@ -289,7 +289,9 @@ def pin_workload(
     text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
     affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer.get("affinities", {}).items()}
     knowledge = AgentKnowledge(affinities, pins_memory)
-    warnings = _check_settings(clients, service, unit, path, text, knowledge)
+    has_moved = bool(service) and services.get_service_slice(clients.systemd, service) == unit
+    earlier_size = Size.of([before]) if before and has_moved else None
+    warnings = _check_settings(clients, service, unit, path, text, knowledge, earlier_size)
     # Pins without a unit make room, but only once the manifest is written.
     holders = (
         {uid: each for uid, each in _fetch_admitted_pods(clients).items() if uid in abandoned} if abandoned else {}
@@ -322,8 +324,8 @@ def pin_workload(
         is_reloaded = bool(service) and _set_service_slice(clients, service, unit, drop_in, undo)
         if is_reloaded:  # that may have loaded settings that were not in effect before
             with clients.systemd.reuse_connection():
-                services.check_pinnable(clients.systemd, service, unit)
-                _check_settings(clients, service, unit, path, text, knowledge)
+                services.check_pinnable(clients.systemd, service)
+                _check_settings(clients, service, unit, path, text, knowledge, earlier_size)
         return is_reloaded
 
     manifest_before = _read_file(path)
@@ -404,15 +406,21 @@ def _check_required_resources(limits: Mapping[str, Quantity], *, needs_memory: b
 
 
 def _check_settings(
-    clients: HostClients, service: str, slice_name: str, path: Path, manifest: str, knowledge: AgentKnowledge
+    clients: HostClients,
+    service: str,
+    slice_name: str,
+    path: Path,
+    manifest: str,
+    knowledge: AgentKnowledge,
+    earlier_size: Size | None,
 ) -> list[str]:
     """Raise ServiceError if the workload could not use the allocation that its new manifest requests. Return warnings."""
     warnings = []
     own = [each.pod for each in decode_manifests(manifest.encode(), str(path)).pods]
     others = _read_other_pins(path)
-    size = Size.of(own)
+    size, total = Size.of(own), Size.of([*own, *others])
     with clients.systemd.reuse_connection():
-        services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
+        services.check_limits(clients.systemd, service, slice_name, size, total)
         if service:
             warnings = check_own_cpus(
                 clients.systemd, service, slice_name, clients.cgroups, clients.affinities, knowledge
@@ -420,6 +428,7 @@ def _check_settings(
             if size.memory_bytes:
                 services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
             services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
+        warnings += services.check_inherited_settings(clients.systemd, service, slice_name, size, total, earlier_size)
     return warnings
 
 

@@ -13,7 +13,7 @@ Four places deal with systemd services:
 
 | where | which services | what happens to them |
 | --- | --- | --- |
-| services.py, service_affinity.py | one service that the user names | `pinfold pin` gives it exclusive CPUs |
+| services.py, service_affinity.py, slice_settings.py | one service that the user names | `pinfold pin` gives it exclusive CPUs |
 | host_services.py | all of the host's services | `pinfold host-services` confines them once, with drop-ins |
 | host/ | the same, and IRQs and workqueues | the running agent keeps them off the CPUs that are exclusive now |
 | service_manager.py | the agent's own service | reports readiness and feeds the watchdog |

@@ -5,36 +5,44 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from agent.errors import BadInputError
-from agent.formats.protocols.unit_files import default_template_slice, unit_cgroup
-from agent.model.pod import MEMORY
+from agent.formats.protocols.unit_files import unit_cgroup
+from agent.model.pod import MEMORY, Pod
+from agent.model.problems import Problem, advise
 from agent.node.cgroups import realtime
 from agent.node.cgroups.files import KernelCgroupFiles, cgroup_and_descendants, parse_counters
 from agent.node.cgroups.limits import describe_unit_remedy, read_unit_limits
-from agent.node.cgroups.systemd import SystemdBus
+from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.cgroups.usage import read_resident_memory
 from agent.node.cgroups.v2 import subtract_cache
+from agent.node.slice_settings import UnitFileError, read_move, read_unpinned_slice
 from agent.policy.cgroups.limits import MEMORY_HIGH, MEMORY_LIMIT, MEMORY_MAX, Size, format_limits, lower_limits
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.policy.cgroups.slice_copies import advise_on_loss
+from agent.policy.cgroups.slice_settings import find_lost, format_settings, grows_beyond_limit, list_inherited
 from agent.policy.cgroups.systemd_units import NO_SETS, properties_of
 from agent.policy.discovery import hugepages_name
 from agent.policy.go_text import print_bytes
-from agent.policy.pods.host_workloads import detect_container_engine, is_template, loadable_unit, uid_of_workload_slice
+from agent.policy.pods.host_workloads import (
+    detect_container_engine,
+    is_template,
+    loadable_unit,
+    systemd_service_for_pod,
+    uid_of_workload_slice,
+)
 
 PIN_MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."  # the first line of its files
 _NAME = re.compile(r"[A-Za-z0-9:_.\\-]+(?:@[A-Za-z0-9:_.@\\-]*)?\.service", re.ASCII)  # systemd.unit(5)
 _MAX_NAME = 255
 _OTHER_TYPES = (".socket", ".timer", ".target", ".slice", ".mount", ".automount", ".path", ".swap", ".device")
 _TRIGGERS = (".socket", ".timer", ".path")
-_OWN_CPUSET = ("AllowedCPUs", "AllowedMemoryNodes")
-_OWN_PLACEMENT = ("CPUAffinity", *_OWN_CPUSET, "NUMAMask")
+_OWN_PLACEMENT = ("CPUAffinity", "AllowedCPUs", "AllowedMemoryNodes", "NUMAMask")
+_ENGINE_SLICES = {"system.slice": "Docker or systemd-run", "machine.slice": "Podman, libvirt or systemd-nspawn"}
 _REALTIME_POLICIES = {os.SCHED_FIFO: "fifo", os.SCHED_RR: "rr"}
 _LISTED_INSTANCES = 3
 _MIB = 1 << 20
@@ -113,7 +121,7 @@ def _accepts_connections(bus: SystemdBus, prefix: str) -> bool:
     return "@" not in prefix and bool(bus.get_unit_property(f"{prefix}.socket", "Socket", "Accept"))
 
 
-def check_pinnable(bus: SystemdBus, service: str, target_slice: str) -> None:
+def check_pinnable(bus: SystemdBus, service: str) -> None:
     """Raise ServiceError if the service does not exist, or has settings that conflict with pinning."""
     quoted, unit = shlex.quote(service), loadable_unit(service)
     if (state := bus.get_unit_property(unit, "Unit", "LoadState")) == "not-found":
@@ -133,12 +141,6 @@ def check_pinnable(bus: SystemdBus, service: str, target_slice: str) -> None:
         if any(bus.get_unit_property(unit, "Service", setting)):
             hint = f"to reset the setting, add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
             raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
-    if (own := get_service_slice(bus, service)) not in ("system.slice", default_template_slice(service), target_slice):
-        hint = f"to move the service out of its slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
-        raise ServiceError(
-            f"{service} sets Slice={own}; pinning would move the service out of that slice and bypass the slice's limits",
-            hint=hint,
-        )
     for _, arguments, *_ in bus.get_unit_property(unit, "Service", "ExecStart"):
         if engine := detect_container_engine(arguments):
             hint = "run `pinfold pin --container NAME`, and add the option that it prints to the unit's command"
@@ -241,7 +243,7 @@ def describe_oom_policy(bus: SystemdBus, service: str) -> Iterator[str]:
 
 
 def check_limits(bus: SystemdBus, service: str, target_slice: str, size: Size, total: Size) -> None:
-    """Raise ServiceError if a limit would keep the workload below its allocation, or if pinning would bypass a limit.
+    """Raise ServiceError if a limit would keep the workload below its allocation.
 
     service: "" for a container.
     total: the allocations of all pins, including this one. They share the limits of the parent slices.
@@ -263,16 +265,51 @@ def check_limits(bus: SystemdBus, service: str, target_slice: str, size: Size, t
         raise ServiceError(
             f"{service} sets {format_limits(lower)}, so it could not use {size}", hint=f"request less, or {remedy}"
         )
-    if (own := get_service_slice(bus, service)) == default_template_slice(service):
-        usable = replace(size, memory_bytes=size.memory_bytes or sys.maxsize)
-        bypassed = [format_limits(lower)] if (lower := lower_limits(read_unit_limits(bus, own), usable)) else []
-        bypassed += [f"{name}=" for name in _OWN_CPUSET if any(bus.get_unit_property(own, "Slice", name))]
-        if bypassed:
-            raise ServiceError(
-                f"{service} runs in {own}, which sets {' and '.join(bypassed)}; pinning would bypass that",
-                hint="to move the service out of its slice, add `Slice=system.slice` under [Service] with "
-                f"`systemctl edit {shlex.quote(service)}`",
-            )
+
+
+def check_inherited_settings(
+    bus: SystemdBus, service: str, target_slice: str, size: Size, total: Size, earlier: Size | None
+) -> list[str]:
+    """Raise ServiceError if a service would lose a setting of a slice that it leaves. Return the lines to print.
+
+    service: "" for a container. Only its engine knows the slice that it leaves, so a loss is a warning.
+    earlier: the size of the pin if the service has left its slices already. A resize then takes nothing more away.
+    """
+    if not service:
+        return list(_describe_losses_of_container(bus, target_slice, size, total))
+    move = read_move(bus, service, read_unpinned_slice(bus, service, target_slice), target_slice, size, total)
+    if lost := find_lost(move):
+        remedy = advise_on_loss(move, lost)
+        if earlier is None or grows_beyond_limit(lost, earlier, size):
+            raise ServiceError(f"with this pin, {service} would lose {format_settings(lost)}", hint=remedy)
+        return [f"Warning: with its pin, {service} loses {format_settings(lost)}; {remedy}"]
+    if shared := [group for group in list_inherited(move) if group.maximum is not None]:
+        return [
+            f"Note: {service} stays within {format_settings(shared)}, but no longer counts toward that slice's total"
+        ]
+    return []
+
+
+def find_lost_settings(bus: SystemdBus, pod: Pod, target_slice: str, total: Size) -> Problem | None:
+    """Return the problem of a pin whose service lacks a setting of the slices that it has left, or why that is unknown."""
+    service, pods = systemd_service_for_pod(pod), [pod.namespaced_name]
+    try:
+        move = read_move(
+            bus, service, read_unpinned_slice(bus, service, target_slice), target_slice, Size.of([pod]), total
+        )
+    except (SystemdError, UnitFileError) as error:
+        return advise(f"the settings that {service} inherits are not checked: {error}", error.hint, pods=pods)
+    if not (lost := find_lost(move)):
+        return None
+    files = dict.fromkeys(line.path for group in lost for line in group.lines)
+    finding = f"with its pin, {service} loses {format_settings(lost)}"
+    return advise(finding, advise_on_loss(move, lost), pods=pods, files=files)
+
+
+def _describe_losses_of_container(bus: SystemdBus, target_slice: str, size: Size, total: Size) -> Iterator[str]:
+    for origin, engines in _ENGINE_SLICES.items():
+        if lost := find_lost(move := read_move(bus, "", origin, target_slice, size, total)):
+            yield f"Warning: in this pin, a workload of {engines} loses {format_settings(lost)}; {advise_on_loss(move, lost)}"
 
 
 def remove_slice_limits(bus: SystemdBus, slice_name: str) -> None:

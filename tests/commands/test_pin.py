@@ -181,7 +181,6 @@ def test_a_rejected_request_changes_nothing(pinned, name, container, cpu, status
     ("settings", "message"),
     [
         *(({name: b"\x01"}, f"sets {name}=") for name in UNSET),
-        ({"Slice": "databases.slice"}, "sets Slice=databases.slice"),
         ({"LoadState": "masked"}, "masked"),
         ({"CPUQuotaPerSecUSec": 200_000}, "sets CPUQuota=20%, so it could not use 1 CPU and 1Gi"),
         *(({name: 32 << 20}, f"sets {name}=32M") for name in ("MemoryMax", "MemoryHigh", "MemoryLimit")),
@@ -264,13 +263,6 @@ def test_all_pins_together_must_fit_the_limits_of_the_parent_slice(node):
     node.pin(cpu="2", memory="1Gi")
     with pytest.raises(AgentError, match=r"pinfold\.slice sets CPUQuota=200%, but the pins in it would need 3 CPU"):
         node.pin("shop", container=True, cpu="1", memory="1Gi")
-
-
-@pytest.mark.parametrize("limit", [{"MemoryMax": 32 << 20}, {"AllowedCPUs": b"\x01"}])
-def test_pinning_does_not_bypass_the_limits_of_a_template_slice(node, limit):
-    node.others = {"web@a.service": {"LoadState": "loaded", "Slice": "system-web.slice"}, "system-web.slice": limit}
-    with pytest.raises(AgentError, match=rf"runs in system-web\.slice, which sets {next(iter(limit))}="):
-        node.pin("web@a", cpu="1", memory="1Gi")
 
 
 @pytest.mark.long(light=True)
@@ -545,13 +537,6 @@ def test_a_pin_without_memory_has_exclusive_cpus_and_leaves_the_memory_limits_al
         machine.unpin()
         machine.pin(cpu="3")
         assert (machine.cpus(), machine.pods()["db"]["enforcement"], limit.read_text()) == ("1-3", "applied", "max\n")
-
-
-def test_a_pin_without_memory_does_not_bypass_the_memory_limit_of_a_template_slice(node):
-    node.others["pg@main.service"] = {"LoadState": "loaded", "Slice": "system-pg.slice"}
-    node.others["system-pg.slice"] = {"MemoryMax": 8 << 30}
-    with pytest.raises(AgentError, match="sets MemoryMax=8G; pinning would bypass that"):
-        node.pin("pg@main", cpu="1")
 
 
 def test_the_static_memory_policy_requires_memory(machine):

@@ -64,6 +64,7 @@ LIST_SIGNATURES = {
     "ExecStartPost": "a(sas)",
     "ExecStartPre": "a(sasb)",
     "EnvironmentFiles": "a(sb)",
+    "IPAddressDeny": "a(iayu)",
 }
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import platform
 import shutil
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -21,6 +22,13 @@ from tests.systemd.evictions.host import run_steps
 from tests.systemd.{module} import BOOTS
 run_steps(BOOTS)
 """
+DISK = (
+    "/etc/pinfold",
+    "/etc/systemd/system",
+    "/etc/systemd/system.attached",
+    "/etc/systemd/system.control",
+    "/var/lib/pinfold",
+)
 
 
 def run_two_boots(module, files, tmp_path_factory):
@@ -30,19 +38,25 @@ def run_two_boots(module, files, tmp_path_factory):
     """
     if os.geteuid() != 0 or not all(map(shutil.which, ("systemd-nspawn", "mmdebstrap"))):
         pytest.skip("needs root, systemd-nspawn and mmdebstrap")
-    if not platform.python_version().startswith(f"{cache.PYTHON}."):
-        pytest.skip(f"needs Python {cache.PYTHON}, because the container uses this environment's packages")
     job, out = (tmp_path_factory.mktemp(name) for name in ("job", "out"))
     for name, text in {"inside.py": PROGRAM.format(module=module), **files}.items():
         (job / name).write_text(text)
-    binds = {"/source": cache.REPOSITORY, "/packages": Path(sysconfig.get_path("purelib"))}
-    disk = {
-        path: tmp_path_factory.mktemp("disk") for path in ("/etc/pinfold", "/etc/systemd/system", "/var/lib/pinfold")
-    }
+    binds = {"/source": cache.REPOSITORY, "/packages": _find_packages(tmp_path_factory)}
+    disk = {path: tmp_path_factory.mktemp("disk") for path in DISK}
     for _ in range(2):
         container.boot(cache.root_file_system(), job, out, binds, f"pinfold-boots-{os.getpid()}", disk=disk)
     assert (out / "results.json").exists(), (out / "log").read_text()
     return json.loads((out / "results.json").read_text())
+
+
+def _find_packages(tmp_path_factory):
+    """Return a directory with pinfold's dependencies for the container's Python."""
+    if platform.python_version().startswith(f"{cache.PYTHON}."):
+        return Path(sysconfig.get_path("purelib"))
+    target = tmp_path_factory.mktemp("packages")
+    install = [sys.executable, "-m", "pip", "install", "--no-index", "--no-deps", f"--python-version={cache.PYTHON}"]
+    cache.run([*install, f"--target={target}", *map(str, cache.dependency_wheels().glob("*.whl"))])
+    return target
 
 
 def step(results, name):

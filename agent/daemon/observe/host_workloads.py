@@ -28,13 +28,13 @@ from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.machine.devices import locate_device
-from agent.node.services import drop_in_path, lacks_inhibitor_check, list_pinned_services
+from agent.node.services import drop_in_path, find_lost_settings, lacks_inhibitor_check, list_pinned_services
 from agent.node.state.holds import inhibitor_path
 from agent.node.state.mode import Mode
 from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import admit_pod
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.cgroups.limits import MEMORY_MAX
+from agent.policy.cgroups.limits import MEMORY_MAX, Size
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
 from agent.policy.cgroups.tasks import ContainerTaskLocation
@@ -59,6 +59,8 @@ from agent.serve.control_client import PinRejectedError
 
 # How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
 MISSING_UNIT_SECONDS = 60.0
+# How often an agent that nobody asks compares the slices' settings, so that its metrics and reports follow them too.
+INHERITANCE_SECONDS = 300.0
 _MEMORY_HINT = "request more memory, or make the workload free some; files in tmpfs and locked pages count as usage"
 
 
@@ -86,6 +88,8 @@ class PinWatch(Feature):
         self._missing: Mapping[str, Problem] = {}  # the problem of each pin without a unit, by UID
         self._idle_since: Mapping[str, float] = {}  # of those pins that have no process either
         self._orphans: tuple[Problem, ...] = ()
+        self._losses: Mapping[str, Problem] = {}  # of each pin that lacks a setting of its service's slices, by UID
+        self._compared_at = clock()
         self._given: Mapping[
             str, Collection[str]
         ] = {}  # to a waiting `pinfold pin`, by the fingerprint of its manifest
@@ -93,7 +97,7 @@ class PinWatch(Feature):
     def refresh(self, query: Query | None) -> bool:
         """Make the next iteration check the pins again, because systemd restarts a service without notifying the agent.
 
-        Only a query also asks about running services, so that an idle agent does not depend on systemd.
+        Only a query also asks whether running services have failed, so that an idle agent rarely calls systemd.
         """
         if query is not None:
             uids = list(filter(is_host_workload, self._manager.state.pods))
@@ -202,17 +206,31 @@ class PinWatch(Feature):
             )
         )
         slices.check_health(pods.values(), self._clock(), thorough=self._is_thorough)
+        self._compare_slices(slices, pods, [uid for uid in services if uid not in missing])
         self._missing, self._idle_since = missing, idle
         self._checked, self._is_thorough, self._is_first_check_of_boot = listing, False, False
+
+    def _compare_slices(self, slices: WorkloadSlices, pods: Mapping[str, Pod], uids: Sequence[str]) -> None:
+        """Find out which of these pins make their service lose a setting, if a query waits or the last result is old."""
+        losses = {uid: problem for uid, problem in self._losses.items() if uid in uids}
+        is_due = self._is_thorough or self._clock() - self._compared_at >= INHERITANCE_SECONDS
+        if is_due and slices.bus is not None:
+            self._compared_at, total = self._clock(), Size.of(pods.values())
+            with slices.bus.reuse_connection():
+                for uid in uids:
+                    losses.pop(uid, None)
+                    if problem := find_lost_settings(slices.bus, pods[uid], slices.slice_path(uid).name, total):
+                        losses[uid] = problem
+        self._losses = losses
 
     def abandoned(self) -> tuple[str, ...]:
         """Return the UIDs of the pins that have no unit and no process, and must give way to other pods."""
         return tuple(uid for uid, since in self._idle_since.items() if self._clock() - since >= self._grace_seconds)
 
     def problems(self) -> tuple[Problem, ...]:
-        """Return a message for each pin without a unit or with a failure, and each outdated or orphaned drop-in."""
+        """Return a message for each pin that has failed or lacks a unit or a setting, and each outdated or orphaned drop-in."""
         failures = self._slices.health.problems() if self._slices is not None else ()
-        return (*self._missing.values(), *failures, *self._orphans, *self._outdated)
+        return (*self._missing.values(), *failures, *self._losses.values(), *self._orphans, *self._outdated)
 
 
 def manifest_directory(configured_path: Path | None) -> Path:

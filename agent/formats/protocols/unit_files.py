@@ -49,12 +49,16 @@ class UnitFiles:
 
 
 def decode_assignments(text: str) -> tuple[Assignment, ...]:
-    """Return the lines of a unit file that decide where the unit runs. As in systemd, invalid lines are ignored."""
-    text = text.removeprefix("\ufeff")
+    """Return the lines of a unit file that decide where the unit runs."""
     if not _ANY_KEY.search(text):
         return ()
+    return tuple(each for each in decode_lines(text) if each.key in _KEYS)
+
+
+def decode_lines(text: str) -> list[Assignment]:
+    """Return all assignments in a unit file. As in systemd, invalid lines are ignored."""
     found, section, continued = [], "", ""
-    for part in (*re.split(r"\r\n|[\r\n]", text), ""):
+    for part in (*re.split(r"\r\n|[\r\n]", text.removeprefix("\ufeff")), ""):
         if part.lstrip().startswith(("#", ";")):
             continue
         if (len(part) - len(part.rstrip("\\"))) % 2:
@@ -64,9 +68,9 @@ def decode_assignments(text: str) -> tuple[Assignment, ...]:
         key, equals, value = (each.strip() for each in line.partition("="))
         if line.startswith("[") and line.endswith("]"):
             section = line[1:-1]
-        elif equals and key in _KEYS:
+        elif equals and key:
             found.append(Assignment(section, key, value))
-    return tuple(found)
+    return found
 
 
 def find_unit_settings(files: UnitFiles, cgroups: Collection[str], nodes: Mapping[int, CPUSet]) -> list[Confinement]:
@@ -88,7 +92,9 @@ def find_unit_settings(files: UnitFiles, cgroups: Collection[str], nodes: Mappin
         names = {name for name in names if files.fragments.get(name) or "@" in name}
     for name in sorted(names):
         if name.endswith(WITH_CGROUP) and name != "-.slice" and (lines := _merge_files(files, name, aliases)):
-            values = {key: [_expand(each.value, name) for each in lines if each.key == key] for key in _KEYS}
+            values = {
+                key: [expand_specifiers(each.value, name, "*") for each in lines if each.key == key] for key in _KEYS
+            }
             affinity = _merge_affinity(values, nodes) if name.endswith(WITH_COMMANDS) else CPUSet()
             slices = [each for each in values[_SLICE] if each.endswith(".slice")]
             for key, cpus in ((AFFINITY, affinity), (ALLOWED_CPUS, _merge_lists(values[ALLOWED_CPUS]))):
@@ -162,13 +168,16 @@ def _drop_in_directories(name: str) -> Iterator[str]:
             yield f"{cut}.{kind}"
 
 
-def _expand(value: str, name: str) -> str:
-    """Replace the specifiers that are parts of the unit's name. Any other, and a missing instance, becomes "*"."""
+def expand_specifiers(value: str, name: str, other: str | None = None) -> str:
+    """Replace the specifiers that are parts of the unit's name.
+
+    other: replaces any other specifier, and a missing instance. None leaves them as they are.
+    """
     if "%" not in value:
         return value
     prefix, instance, _ = _split_name(name)
     known = {"i": instance, "p": prefix, "j": prefix.rpartition("-")[2], "n": name.rpartition(".")[0]}
-    return re.sub(r"%(.)", lambda found: known.get(found[1].lower()) or "*", value)
+    return re.sub(r"%(.)", lambda found: known.get(found[1].lower()) or other or found[0], value)
 
 
 def _merge_lists(values: Iterable[str]) -> CPUSet:

@@ -10,6 +10,7 @@ sandboxes.py computes the spec of a container that has no cgroup on the host.
 leaving.py decides what is left to do when pinfold leaves the node.
 memory_holds.py keeps page cache from blocking the kubelet's decrease of a memory limit.
 limits.py finds the limits of other cgroups that keep a pinned service below its allocation.
+slice_settings.py finds what a pinned service no longer inherits, and slice_copies.py the command that restores it.
 interference.py measures interference on exclusive CPUs. read_back.py allows for the rounding of values in cgroups.
 names.py defines the paths, settings.py the values, and systemd_units.py the systemd units.
 """

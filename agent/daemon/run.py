@@ -279,8 +279,9 @@ def run(
             watch.worker.start()
             stack.callback(watch.worker.stop)
         for target in senders:
-            target.sender.worker.start()
-            stack.callback(target.sender.worker.stop)
+            for worker in target.workers:
+                worker.start()
+                stack.callback(worker.stop)
         serving.start(daemon, stack)
         clear_failure(state_manager.directory)
         if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop

@@ -1,7 +1,8 @@
 """Writes pod annotations: a pod's exclusive resources per NUMA node, why it is not pinned or lacks a part, and its status.
 
 Each merge patch includes the pod's UID, so it never affects a new pod with the same name. An annotation that another program
-has copied, changed or removed is corrected when the pod watch or a resync shows it.
+has copied, changed or removed is corrected when the pod watch or a resync shows it. If that program writes it again, the
+conflict is reported, and each further correction waits longer.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Container, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from math import inf
@@ -35,10 +36,16 @@ from agent.kube.report_parts import (
 )
 from agent.model.derived import IncrementalCache
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, Occupancy, Pinning
+from agent.model.plurals import format_count
 from agent.policy.shortage import UNPLACED
 from agent.process.worker import backoff_seconds
 
-_FOREIGN_WINDOW_SECONDS = 600.0
+_FOREIGN_WINDOW_SECONDS = 600.0  # a conflict is over once a correction has lasted this long
+_CONFLICT_BACKOFF_SECONDS = (20.0, 300.0)  # the first and the longest wait before a repeated correction
+_CONFLICT_HINT = "stop the other program from writing this annotation, or turn it off under reports.kubernetes"
+_MAX_REPLACED = 4  # of a pod's earlier values; without a watch, nothing else limits them
+_TURN_SECONDS = 1.0  # then the other annotations get their turn, and this one continues with the newest report
+_FINISHED = ("Succeeded", "Failed")
 _TRIES = 5
 _MIRROR_BACKOFF_SECONDS = 600.0  # the longest wait before a missing mirror pod is looked for again
 _POD_CHANGED = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
@@ -78,7 +85,15 @@ class _ListedPod(NamedTuple):
     name: tuple[str, str]  # namespace and name
     object_uid: str  # of a static pod: its mirror's
     values: Values
-    managers: tuple[tuple[str, ...], ...]  # for each key, its field managers other than pinfold
+    # the field managers of the keys, other than pinfold; a watch event has none, because its decoder skips them
+    managers: tuple[str, ...]
+
+
+class _ForeignChanges(NamedTuple):
+    """The recent changes of one pod's annotation by another program."""
+
+    repeats: int  # 0 after the first change; any more is a conflict
+    correct_at: float  # when the last one may be corrected
 
 
 class _WatchedPods:
@@ -128,7 +143,7 @@ class _WatchedPods:
 class PodAnnotationWriter:
     """Keeps one annotation up to date on all pods of a node.
 
-    on_conflict: called when another program also writes a pod's annotation, or a pod's update is denied.
+    on_conflict: called when another program begins to compete for the annotation, or updates begin to be denied.
     """
 
     def __init__(
@@ -156,35 +171,48 @@ class PodAnnotationWriter:
         # Listed pods that no report has had since. An agent's first report precedes the response of its pod sources.
         self._unreported: set[str] = set()
         self._absent: set[str] = set()  # pods that do not exist in the API server
-        self._ours: set[str] = set()
         self._unconfirmed: set[str] = set()  # pods whose last update has failed, but may have been applied
         self._retries: dict[str, tuple[float, int]] = {}  # the next retry time and the number of attempts
         self._add_at: dict[str, float] = {}  # when the delay ends, for the pods that lack the annotation
         self._denied: dict[str, AgentError] = {}
-        self._changed: dict[str, float] = {}  # when another writer last changed the annotation
+        self._changes: dict[str, _ForeignChanges] = {}
+        self._overwritten: dict[str, Values] = {}  # the values that are to be restored after such a change
+        self._replaced: dict[str, list[Values]] = {}  # earlier values, which a late watch may still show
+        self._patched_at: dict[str, float] = {}
         self._given_up: set[str] = set()  # pods whose annotation is left to the other writer
+        self._conflict: WriterConflictError | None = None
+        self._rivals = ""  # the other programs in that conflict
+        self.has_backlog = False  # whether the last `write` has left updates for the next one
         self._next_write = -inf
         self._watched = _WatchedPods(options.watch_lag_seconds, clock, reports.wake)
 
     @property
-    def policy_denial_message(self) -> str:
-        """The message of an admission policy or webhook that is blocking an annotation update; empty if there is none."""
-        return str(self.obstacle or "")
+    def denial(self) -> AgentError | None:
+        """The error of an admission policy or webhook that is blocking an annotation update."""
+        return next(iter(self._denied.values()), None)
 
     @property
     def obstacle(self) -> AgentError | None:
         """Why the annotation of some pod is out of date, although the others are written."""
-        return next(iter(self._denied.values()), None)
+        return self.denial or self._conflict
 
     def next_retry_at(self) -> float:
         """Return the monotonic time of the next retry or comparison; infinity if none is scheduled."""
-        return min([self._watched.next_due, *(at for at, _ in self._retries.values())])
+        if self.has_backlog:
+            return -inf
+        times = [self._watched.next_due, *(at for at, _ in self._retries.values())]
+        for uid, changes in self._changes.items():
+            if uid not in self._overwritten:
+                times.append(changes.correct_at + _FOREIGN_WINDOW_SECONDS)
+            elif uid not in self._retries:
+                times.append(changes.correct_at)
+        return min(times)
 
     def observe_pod(self, pod: Mapping[str, Any], *, is_deleted: bool) -> None:
         """Note the annotation of a Pod object that the pod watch has received. The watch's thread calls this."""
         try:
             uid, listed = self._read_listed_pod(pod)
-            is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
+            is_finished = (pod.get("status") or {}).get("phase") in _FINISHED
         except (KeyError, TypeError, AttributeError):
             return  # the pod source reports an invalid pod
         if is_deleted or is_finished:
@@ -196,11 +224,14 @@ class PodAnnotationWriter:
         """Take over the values that another program has left, so that `write` corrects them."""
         for uid, listed in self._watched.take_due(report.pods).items():
             if listed.values == self._values.get(uid, self._none):
+                self._replaced.pop(uid, None)  # the watch has caught up
                 continue
             if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
                 self._foreign.add(uid)
-            elif uid in self._values and any(listed.managers):  # otherwise, it may be an earlier value of the agent
-                self._record_writer_conflict(uid, listed)
+            elif listed.values in self._replaced.get(uid, ()):
+                self._replaced[uid].remove(listed.values)  # if it returns after the next write, the watch is not late
+            else:
+                self._record_foreign_change(uid)
             self._remember_pod(uid, listed)
             self._absent.discard(uid)
 
@@ -212,7 +243,7 @@ class PodAnnotationWriter:
         self._unreported = pods.keys() - self._names.keys()
         for uid, listed in pods.items():
             if uid in self._values and self._values[uid] != listed.values:
-                self._record_writer_conflict(uid, listed)
+                self._record_foreign_change(uid)
             self._remember_pod(uid, listed)
         self._absent.clear()
         self._unconfirmed.clear()
@@ -220,18 +251,17 @@ class PodAnnotationWriter:
 
     def _remember_pod(self, uid: str, listed: _ListedPod) -> None:
         self._values[uid], self._names[uid] = listed.values, listed.name
-        if any(listed.managers):
+        if listed.managers:
             self._foreign.add(uid)
         if listed.object_uid != uid:
             self._mirrors[uid] = listed.object_uid
 
     def write(self, report: Occupancy) -> None:
-        """Update the annotations to match a report. Raises AccessError."""
+        """Update the annotations to match a report, for one turn. Call this again while `has_backlog`. Raises AccessError."""
         self._follow_watch(report)
         wanted = self._wanted.update(
             lambda uid: self._annotation.values(report, uid), report.pods, _status_annotations_by_uid(report)
         )
-        self._unreported.difference_update(report.pods)
         known, none = self._values, self._none
         if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
             wanted = {uid: known[uid] if uid in self._foreign else none for uid in wanted}
@@ -239,25 +269,49 @@ class PodAnnotationWriter:
         if self._annotation.is_delayed:
             lacking = [uid for uid in due if wanted[uid] != none and known.get(uid, none) == none]
             self._add_at = {uid: self._add_at.get(uid, self._clock() + self._options.delay_seconds) for uid in lacking}
-        # an update that has failed comes last, so that it cannot hold up the others
-        for uid in sorted(due, key=lambda uid: self._retries.get(uid, (0.0, 0))[1]):
+        # a new value is no correction, and so does not wait
+        self._overwritten = {uid: wanted[uid] for uid in due if self._overwritten.get(uid) == wanted[uid]}
+        for uid in due:
             self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
             if self._annotation.is_for_kai and report.pods[uid].is_static:
                 self._mirrors.setdefault(uid, None)
-            self._patch_annotation(uid, wanted[uid])
+        due += self._list_ended_pods(report)
+        self._update_conflict()
+        self.has_backlog, turn_ends = False, self._clock() + _TURN_SECONDS
+        for uid in sorted(due, key=self._rank_update):
+            if self._clock() > turn_ends:
+                self.has_backlog = True
+                return
+            self._patch_annotation(uid, wanted.get(uid, none))
+            if uid not in wanted:
+                self._forget_pod(uid)
+
+    def _rank_update(self, uid: str) -> tuple[int, bool, float]:
+        """Failed updates, corrections and pods that keep changing come last, so that they cannot hold up the others."""
+        return self._retries.get(uid, (0.0, 0))[1], uid in self._overwritten, self._patched_at.get(uid, -inf)
+
+    def _list_ended_pods(self, report: Occupancy) -> list[str]:
+        """Return the pods that have terminated or are no longer managed, and must lose the annotation. Forget the others."""
+        self._unreported.difference_update(report.pods)
+        if self._unreported:  # such a pod may have terminated while no agent ran
+            finished = {(pod.namespace, pod.name) for pod in report.bound or () if pod.phase in _FINISHED}
+            self._unreported = {uid for uid in self._unreported if self._names[uid] not in finished}
+        annotated = []
         for uid in [uid for uid in self._names if uid not in report.pods and uid not in self._unreported]:
-            if (
-                uid in self._ours
-                and not self._annotation.outlives_pod
-                and _pod_may_still_exist(report, *self._names[uid])
-            ):
-                self._patch_annotation(uid, self._none)  # the pod has terminated, or pinfold no longer manages it
-            self._forget_pod(uid)
+            has_value = self._values.get(uid, self._none) != self._none or uid in self._unconfirmed
+            is_kept = self._annotation.outlives_pod or uid in self._foreign
+            if has_value and not is_kept and _pod_may_still_exist(report, *self._names[uid]):
+                annotated.append(uid)
+            else:
+                self._forget_pod(uid)
+        return annotated
 
     def _forget_pod(self, uid: str) -> None:
-        for known in (self._values, self._names, self._mirrors, self._changed, self._retries, self._denied):
+        for known in (self._values, self._names, self._mirrors, self._retries, self._denied, self._patched_at):
             known.pop(uid, None)
-        for uids in (self._absent, self._ours, self._unconfirmed, self._foreign, self._given_up):
+        for history in (self._changes, self._overwritten, self._replaced):
+            history.pop(uid, None)
+        for uids in (self._absent, self._unconfirmed, self._foreign, self._given_up):
             uids.discard(uid)
 
     def _list_pod_annotations(self, selector: str) -> dict[str, _ListedPod]:
@@ -288,36 +342,71 @@ class PodAnnotationWriter:
             (str(metadata["namespace"]), str(metadata["name"])),
             object_uid,
             tuple(map(annotations.get, keys)),
-            tuple(_other_field_managers(managed_fields, key) if key in annotations else () for key in keys),
+            tuple(name for key in keys if key in annotations for name in _other_field_managers(managed_fields, key)),
         )
 
-    def _record_writer_conflict(self, uid: str, listed: _ListedPod) -> None:
-        """Record that another program changed the annotation.
+    def _record_foreign_change(self, uid: str) -> None:
+        """Record that another program has changed the annotation. Call this before the new value is remembered.
 
-        A second change within ten minutes is reported as a conflict. The agent still reverts it, because the other program
-        may be the pod's owner. With `resync_seconds` and without `force`, it leaves KAI-Scheduler's annotations to that program.
+        The first change is corrected at once. Further ones are corrected with a backoff, because the other program may be the
+        pod's owner. With `resync_seconds` and without `force`, the agent leaves KAI-Scheduler's annotations to that program.
         """
+        if uid in self._unconfirmed:  # the change may be the agent's own
+            return
+        self._foreign.add(uid)
+        if uid in self._overwritten:  # further changes do not postpone the correction
+            return
+        self._overwritten[uid] = self._values.get(uid, self._none)
+        now, last = self._clock(), self._changes.get(uid)
+        if last is None or now >= last.correct_at + _FOREIGN_WINDOW_SECONDS:
+            self._changes[uid] = _ForeignChanges(0, now)
+            return
+        first, longest = _CONFLICT_BACKOFF_SECONDS
+        wait_seconds = backoff_seconds(last.repeats, max_backoff_seconds=longest, initial_backoff_seconds=first)
+        self._changes[uid] = _ForeignChanges(last.repeats + 1, now + wait_seconds)
+        if self._annotation.is_for_kai and self._options.resync_seconds and not self._options.force:
+            self._given_up.add(uid)
+
+    def _update_conflict(self) -> None:
+        """Describe the conflicts of all pods in one error, and report it when it begins."""
         now = self._clock()
-        again = now - self._changed.get(uid, -inf) < _FOREIGN_WINDOW_SECONDS
-        self._changed[uid] = now
-        if again and not self._options.force:
-            if self._annotation.is_for_kai and self._options.resync_seconds:
-                self._given_up.add(uid)
-            keys = zip(self._annotation.keys, self._values[uid], listed.values, listed.managers, strict=True)
-            key, managers = next((key, managers) for key, ours, theirs, managers in keys if ours != theirs)
-            writers = ", ".join(managers) or "an unknown writer"
-            self._on_conflict(
-                WriterConflictError(f"pod {'/'.join(listed.name)}: annotation {key} is also written by {writers}")
-            )
+        for uid, changes in list(self._changes.items()):
+            if uid not in self._overwritten and now >= changes.correct_at + _FOREIGN_WINDOW_SECONDS:
+                del self._changes[uid]
+        contested = self._given_up.union(uid for uid, changes in self._changes.items() if changes.repeats)
+        if not contested:
+            self._conflict = None
+            return
+        example, is_new = min(contested, key=self._names.__getitem__), self._conflict is None
+        if is_new:
+            self._rivals = self._name_other_writers(example)
+        others = f" and {format_count(len(contested) - 1, 'other pod')}" if len(contested) > 1 else ""
+        text = (
+            f"pod {'/'.join(self._names[example])}{others}: "
+            f"annotation {' or '.join(self._annotation.keys)} is also written by {self._rivals}"
+        )
+        if text != str(self._conflict):
+            self._conflict = WriterConflictError(text, hint=_CONFLICT_HINT)
+            if is_new:
+                self._on_conflict(self._conflict)
+
+    def _name_other_writers(self, uid: str) -> str:
+        """Return the field managers of a pod's annotation. A program that has removed it leaves no trace."""
+        with suppress(AccessError):  # the conflict is reported without the name
+            if (listed := self._read_pod(uid)) is not None and listed.managers:
+                return ", ".join(dict.fromkeys(listed.managers))
+        return "another program"
 
     def _find_object_uid(self, uid: str) -> str | None:
         """Return the UID of the object to annotate; None if a static pod has no mirror pod yet. Raises AccessError."""
-        if self._mirrors.get(uid, uid) is None:
-            namespace, name = self._names[uid]
-            listed = self._list_pod_annotations(f"metadata.namespace={namespace},metadata.name={name}")
-            if uid in listed:
-                self._remember_pod(uid, listed[uid])
+        if self._mirrors.get(uid, uid) is None and (listed := self._read_pod(uid)) is not None:
+            self._remember_pod(uid, listed)
         return self._mirrors.get(uid, uid)
+
+    def _read_pod(self, uid: str) -> _ListedPod | None:
+        """Read one pod from the API server; None if it does not exist. Raises AccessError."""
+        namespace, name = self._names[uid]
+        return self._list_pod_annotations(f"metadata.namespace={namespace},metadata.name={name}").get(uid)
 
     def _await_mirror_pod(self, uid: str, attempts: int) -> None:
         delay = backoff_seconds(attempts, max_backoff_seconds=_MIRROR_BACKOFF_SECONDS, initial_backoff_seconds=1.0)
@@ -328,6 +417,10 @@ class PodAnnotationWriter:
         if is_current or uid in self._absent or uid in self._given_up:
             self._retries.pop(uid, None)
             self._denied.pop(uid, None)
+            self._overwritten.pop(uid, None)
+            return
+        if uid in self._overwritten and self._clock() < self._changes[uid].correct_at:
+            self._retries.pop(uid, None)
             return
         if self._clock() < self._add_at.get(uid, -inf):
             self._retries[uid] = self._add_at[uid], 0
@@ -367,10 +460,11 @@ class PodAnnotationWriter:
             return
         self._retries.pop(uid, None)
         self._denied.pop(uid, None)
-        self._values[uid] = values
+        if self._overwritten.pop(uid, None) is None:
+            self._replaced[uid] = [*self._replaced.get(uid, ()), self._values.get(uid, self._none)][-_MAX_REPLACED:]
+        self._values[uid], self._patched_at[uid] = values, self._clock()
         self._unconfirmed.discard(uid)
         self._foreign.discard(uid)
-        self._ours.add(uid)
 
     def _schedule_retry_after_denial(self, uid: str, error: StatusError, attempts: int) -> None:
         """Schedule a retry with per-pod backoff after a patch was denied. Repeated denials are reported once."""

@@ -6,7 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
@@ -14,9 +14,9 @@ from urllib.parse import parse_qsl, urlsplit
 from agent.errors import AgentError
 from agent.formats.served.occupancy import OBSERVED
 from agent.kube.access import ConnectionSettings
-from agent.kube.client import HTTPClient
 from agent.kube.report_parts import WriterOptions
 from agent.kube.reports import ReportWriter
+from agent.model.occupancy import Occupancy
 from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.kube.servers import pod_list
 from tests.policy.resizing import Node
@@ -172,9 +172,8 @@ class RunningWriter:
         self.obstacles: list[AgentError | None] = []
         self.done = 0
         self.past = 0.0
-        server = HTTPClient(ConnectionSettings(cluster.url))
         self.writer = ReportWriter(
-            server,
+            ConnectionSettings(cluster.url),
             options,
             self.errors.append,
             self._written,
@@ -188,9 +187,12 @@ class RunningWriter:
         self.done += 1
 
     def show(self, node: Node) -> None:
-        """Write the node's report, and wait until that is done."""
+        self.write(report_of(node))
+
+    def write(self, report: Occupancy) -> None:
+        """Write a report, and wait until that is done."""
         before = self.done
-        self.writer.submit(report_of(node))
+        self.writer.submit(report)
         wait_until(lambda: self.done > before, lambda: self.errors)
 
 
@@ -200,11 +202,17 @@ def writing(
 ) -> Iterator[RunningWriter]:
     with serving(cluster):
         running = RunningWriter(cluster, WriterOptions(**{"topology_interval_seconds": 0.0, **options}), omitted)
-        running.writer.worker.start()
-        try:
+        with started(running.writer):
             yield running
-        finally:
-            running.writer.worker.stop()
+
+
+@contextmanager
+def started(writer: ReportWriter) -> Iterator[None]:
+    with ExitStack() as stack:
+        for worker in writer.workers:
+            worker.start()
+            stack.callback(worker.stop)
+        yield
 
 
 def busy_node() -> Node:

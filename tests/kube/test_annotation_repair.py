@@ -1,13 +1,14 @@
 """Annotations that another program has copied, changed or removed are corrected from the pod watch."""
 
-import copy
+import json
 import threading
 from dataclasses import replace
 
 import pytest
 
 from agent.formats.served.occupancy import MEMORY_GROUPS, OBSERVED
-from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, Pinning
+from agent.kube.objects import decode_object
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, BoundPod, Pinning
 from tests.docs.pages import ROOT
 from tests.fleet.agents import Worker, small
 from tests.kube.report_cluster import Cluster, writing
@@ -15,7 +16,7 @@ from tests.kube.servers import event, pod, pod_list, served
 from tests.support.agents import running
 from tests.support.nodes import named
 from tests.support.pods import app, guaranteed
-from tests.support.waiting import wait_for_value, wait_until
+from tests.support.waiting import wait_for_value
 
 KEYS = (OBSERVED, MEMORY_GROUPS, NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION)
 ALL = {"topology": False, "unplaced": True, "status": True}
@@ -27,38 +28,57 @@ def worker():
 
 
 def submit(writer, report):
-    before = writer.done
-    writer.writer.submit(replace(report))
-    wait_until(lambda: writer.done > before, lambda: writer.errors)
+    writer.write(replace(report))
+
+
+def decode(cluster, name):
+    return decode_object(json.dumps(cluster._pod_object(name)).encode(), "watch")
 
 
 def watch(cluster, writer, name):
-    writer.writer.observe_pod(copy.deepcopy(cluster._pod_object(name)), is_deleted=False)
+    writer.writer.observe_pod(decode(cluster, name), is_deleted=False)
 
 
 @pytest.mark.parametrize(("name", "value"), [("db", "forged"), ("web", "forged"), ("db", None)])
-def test_annotations_are_corrected_each_time_without_a_list(name, value):
+def test_annotations_are_corrected_without_a_list(name, value):
     cluster = Cluster("db", "web")
     with writing(cluster, **QUICK) as writer:
         submit(writer, worker().reports[-1])
         right, reads = dict(cluster.pods[name]["annotations"]), cluster.reads()
-        for _ in range(3):
-            cluster.pods[name]["annotations"] = dict.fromkeys(KEYS, value) if value else {}
-            watch(cluster, writer, name)
-            wait_for_value(lambda: cluster.pods[name]["annotations"], right)
-        assert cluster.reads() == reads
+        cluster.pods[name]["annotations"] = dict.fromkeys(KEYS, value) if value else {}
+        watch(cluster, writer, name)
+        wait_for_value(lambda: cluster.pods[name]["annotations"], right)
+        assert (cluster.reads(), writer.errors) == (reads, [])
 
 
-def test_program_that_keeps_writing_is_named_and_still_corrected():
-    cluster = Cluster("db", "web")
-    with writing(cluster, **QUICK) as writer:
-        submit(writer, worker().reports[-1])
-        right = cluster.placement("db")
-        for _ in range(3):
-            cluster.overwrite("db", "[]")
-            watch(cluster, writer, "db")
-            wait_for_value(lambda: cluster.placement("db"), right)
-        assert "is also written by kai-exporter" in str(writer.errors[0])
+@pytest.mark.parametrize(("phase", "is_deleted"), [("Running", True), ("Succeeded", False), ("Failed", False)])
+def test_change_is_not_corrected_once_the_watch_shows_that_the_pod_has_ended(phase, is_deleted):
+    cluster, report = Cluster("db", "web"), worker().reports[-1]
+    with writing(cluster, **ALL) as writer:
+        submit(writer, report)
+        writes = cluster.writes()
+        cluster.overwrite("db", "[]")
+        watch(cluster, writer, "db")
+        writer.writer.observe_pod({**decode(cluster, "db"), "status": {"phase": phase}}, is_deleted=is_deleted)
+        writer.past += 60
+        submit(writer, report)
+        assert cluster.writes() == writes
+
+
+@pytest.mark.parametrize("ends_without_agent", [False, True])
+def test_finished_pod_loses_the_annotations_of_an_earlier_agent(ends_without_agent):
+    cluster, report = Cluster("db", "web"), worker().reports[-1]
+    with writing(cluster, **ALL) as writer:
+        submit(writer, report)
+    cluster.overwrite("web", "of another program")
+    without_pods = replace(report, pods={}, status=None, bound=())
+    with writing(cluster, **ALL) as writer:
+        submit(writer, without_pods)  # the pod sources have not responded yet
+        assert STATUS_ANNOTATION in cluster.pods["db"]["annotations"]
+        if not ends_without_agent:
+            submit(writer, replace(report, pods={"db": report.pods["db"]}))
+        submit(writer, replace(without_pods, bound=tuple(BoundPod("default", name, "Failed") for name in cluster.pods)))
+    assert (cluster.pods["db"]["annotations"], cluster.placement("web")) == ({}, "of another program")
 
 
 def test_watch_that_is_minutes_late_is_not_taken_for_another_program():
@@ -66,7 +86,7 @@ def test_watch_that_is_minutes_late_is_not_taken_for_another_program():
     with writing(cluster, resync_seconds=3600, **ALL) as writer:
         submit(writer, node.reports[-1])
         for cpus in "1", "3", "2":
-            stale = copy.deepcopy(cluster._pod_object("db"))
+            stale = decode(cluster, "db")
             node.run(named("db", guaranteed(cpus)))
             submit(writer, node.reports[-1])
             writer.writer.observe_pod(stale, is_deleted=False)
@@ -94,7 +114,7 @@ def test_watch_that_lags_behind_the_writes_causes_no_write_and_no_conflict(is_ec
     with writing(cluster, **ALL) as writer:
         submit(writer, node.reports[-1])
         for cpus in "1", "3":
-            stale = copy.deepcopy(cluster._pod_object("db"))
+            stale = decode(cluster, "db")
             watch(cluster, writer, "db")
             node.run(named("db", guaranteed(cpus)))
             submit(writer, node.reports[-1])

@@ -14,7 +14,7 @@ from agent.formats.served.node_resource_topology import SparseNUMAIdsError
 from agent.formats.served.occupancy import OBSERVED
 from agent.kube.report_parts import WriterConflictError
 from agent.kube.topology_object import TopologyObjectWriter
-from agent.model.occupancy import NOT_PINNED_ANNOTATION, BoundPod, Occupancy
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, BoundPod
 from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.kube.report_cluster import VALUE, Cluster, RunningWriter, busy_node, writing
 from tests.policy.resizing import sizes
@@ -98,7 +98,8 @@ def test_request_aborted_by_shutdown_is_not_an_error() -> None:
     with writing(cluster) as running:
         running.writer.submit(report_of(busy_node()))
         wait_until(lambda: bool(cluster.requests))
-        running.writer.worker.stop()
+        for worker in running.writer.workers:
+            worker.stop()
         cluster.answers.set()
     assert not running.errors
 
@@ -209,9 +210,9 @@ def count_iterations(running: RunningWriter, monkeypatch: pytest.MonkeyPatch) ->
     """Count the iterations of the writer's loop."""
     turns, quiet = itertools.count(), running.writer._seconds_until_due
 
-    def counted(seen: Occupancy | None) -> float | None:
+    def counted(*args) -> float | None:
         next(turns)
-        return quiet(seen)
+        return quiet(*args)
 
     monkeypatch.setattr(running.writer, "_seconds_until_due", counted)
     return turns
@@ -371,7 +372,7 @@ def test_report_is_written_after_the_worker_crashed(monkeypatch: pytest.MonkeyPa
     cluster = Cluster()
     with writing(cluster) as running:
         running.show(small_node())
-        assert "KeyError" in running.writer.worker.crash_error
+        assert "KeyError" in running.writer.workers[0].crash_error
     assert len(cluster.topologies) == 1
 
 

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from agent.kube.reports import ReportWriter
     from agent.kube.sources.source import PodSourceRunner
     from agent.node.state.report_spool import ReportSpool
+    from agent.process.worker import Worker
 
 _log = logging.getLogger("pinfold")
 _KUBERNETES = "kubernetes"
@@ -74,7 +75,7 @@ class SpoolSink:
 class DeliveryStatus:
     """Tracks the report deliveries to one target, for the log, the metrics and the status. A repeated error is logged once.
 
-    The reconcile loop calls `record_queued`. The thread that delivers the reports calls the other methods.
+    The reconcile loop calls `record_queued`. The threads that deliver the reports call the other methods.
 
     on_change: called when `problem` changes.
     """
@@ -148,11 +149,14 @@ class DeliveryStatus:
 
 
 class RemoteSink:
-    """Sends reports to the Kubernetes API server or to a remote queue accountant, from a worker thread."""
+    """Sends reports to the Kubernetes API server or to a remote queue accountant, from the sender's `workers`."""
 
-    def __init__(self, status: DeliveryStatus, sender: ReportWriter | AccountantClient) -> None:
+    def __init__(
+        self, status: DeliveryStatus, sender: ReportWriter | AccountantClient, workers: Sequence[Worker]
+    ) -> None:
         self.name = status.name
         self.sender = sender
+        self.workers = workers
         self.status = status
 
     def deliver(self, report: Occupancy, observed_at: float) -> bool:
@@ -282,7 +286,8 @@ def build_remote_sinks(
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
         status = DeliveryStatus(_KUBERNETES, counters, on_change=on_problems_changed)
-        found.append(RemoteSink(status, _build_report_writer(config, kubernetes, status, health_checks)))
+        writer = _build_report_writer(config, kubernetes, status, health_checks)
+        found.append(RemoteSink(status, writer, writer.workers))
     if (accountant := config.reports.accountant) is not None:
         from agent.kube.accountant_client import AccountantClient
         from agent.kube.client import HTTPClient
@@ -296,7 +301,7 @@ def build_remote_sinks(
             fail_open=config.queues.failOpen,
             on_answers=on_problems_changed,
         )
-        found.append(RemoteSink(status, client))
+        found.append(RemoteSink(status, client, [client.worker]))
     return found
 
 
@@ -341,7 +346,6 @@ def _build_report_writer(
     config: Config, section: KubernetesReportsSection, status: DeliveryStatus, health_checks: HealthChecks
 ) -> ReportWriter:
     """Build the Kubernetes report writer. Raises ConfigError if no API server is configured."""
-    from agent.kube.client import HTTPClient
     from agent.kube.report_parts import WriterOptions
     from agent.kube.reports import ReportWriter
 
@@ -364,7 +368,7 @@ def _build_report_writer(
         log_event(_log, logging.WARNING, "topology object written again", why=reason, hint=reason.hint)
 
     return ReportWriter(
-        HTTPClient(resolve_apiserver_connection(config)),
+        resolve_apiserver_connection(config),
         options,
         status.record_failure,
         status.record_delivery,

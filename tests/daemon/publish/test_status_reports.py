@@ -11,13 +11,12 @@ from pydantic import ValidationError
 from agent.config.schema import Config
 from agent.fleet.nodes import PublishedTopology, decode_published_topology
 from agent.kube.access import ConnectionSettings
-from agent.kube.client import HTTPClient
 from agent.kube.report_parts import WriterOptions
 from agent.kube.reports import ReportWriter
 from agent.model.occupancy import STATUS_ANNOTATION
 from agent.policy.cgroups.verification import NodeVerification
 from tests.fleet.agents import Worker, small
-from tests.kube.report_cluster import Cluster, serving, writing
+from tests.kube.report_cluster import Cluster, serving, started, writing
 from tests.support.nodes import named
 from tests.support.pods import app, guaranteed
 from tests.support.waiting import wait_until
@@ -74,23 +73,20 @@ def test_heartbeat_reports_stalled_reconcile_loop() -> None:
     with serving(cluster):
         options = WriterOptions(status=True, resync_seconds=0.05, topology_interval_seconds=0.0)
         writer = ReportWriter(
-            HTTPClient(ConnectionSettings(cluster.url)),
+            ConnectionSettings(cluster.url),
             options,
             errors.append,
             lambda: None,
             get_stall_reasons=lambda: stalled,
         )
         before = int(time.time())
-        writer.worker.start()
-        try:
+        with started(writer):
             writer.submit(worker().reports[-1])
             first = published(cluster).heartbeat
             assert (first.unix_seconds >= before, first.problems) == (True, ())
             wait_until(lambda: published(cluster).heartbeat.unix_seconds > first.unix_seconds)
             stalled.append("reconcile loop stalled")
             wait_until(lambda: published(cluster).heartbeat.problems == ("reconcile loop stalled",))
-        finally:
-            writer.worker.stop()
     assert errors == []
 
 

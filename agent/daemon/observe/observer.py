@@ -30,7 +30,7 @@ from agent.policy.marks import awaits_replacement
 from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod, with_labels_of
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.edits import describe_termination, keep_running
@@ -51,7 +51,7 @@ class MergedPods:
     """The pods of all pod sources, merged into one list.
 
     If several sources report the same pod, the first source takes precedence. However, the pod counts as terminated if any
-    source reports that it has terminated.
+    source reports that it has terminated. Its labels are those of the API server, where they are edited.
     """
 
     wanted: tuple[DesiredPod, ...] = ()
@@ -130,6 +130,9 @@ class PodSources:
             ended.update(dict.fromkeys(view.deleted))
         if watch is not None and len(views) > 1:
             self._refresh_if_resized(watch.wanted, wanted)
+            for each in watch.wanted:
+                if (listed := wanted.get(each.pod.uid)) is not None and not each.terminal:
+                    wanted[each.pod.uid] = with_labels_of(listed, each.pod)
         ended.update(dict.fromkeys(self._deleted))  # a source reports only its latest deletions
         # A polled source lags behind a watch, which may already show the replacement pod. Static pods are skipped
         # because they reuse their UID.

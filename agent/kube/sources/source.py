@@ -98,7 +98,7 @@ class PodSourceRunner:
         return replace(self._view, heard=time.monotonic()) if self._is_watching else self._view
 
     def publish(self, view: SourceView) -> bool:
-        """Store a new snapshot of the pods, and wake the reconcile loop if the change can affect allocations.
+        """Store a new snapshot of the pods, and wake the reconcile loop if the change can affect allocations or reports.
 
         Return whether the change is urgent. The loop handles other changes in batches.
         """
@@ -132,7 +132,7 @@ class PodSourceRunner:
     def start(self, on_change: Callable[[], None], on_shared_change: Callable[[], None] | None = None) -> None:
         """Start the worker thread. `on_change` is called, from any thread, whenever the snapshot of the pods changes.
 
-        on_shared_change: called instead if shared pods without devices have only arrived, started, stopped or left.
+        on_shared_change: called instead if shared pods without devices have only come, gone, or changed their phase or labels.
         """
         self._changed, self._shared_changed = on_change, on_shared_change or on_change
         self._follower.worker.start()
@@ -201,7 +201,7 @@ def _affects_only_shared_pods(old_view: SourceView, new_view: SourceView) -> boo
 
 
 def _select_decision_inputs(desired_pod: DesiredPod) -> DesiredPod:
-    """Return the pod without the metadata that no decision reads."""
+    """Return the pod without the metadata that no decision and no report reads."""
 
     def strip_metadata(pod: Pod) -> Pod:
         return replace(with_decision_metadata(pod), generation=0)

@@ -8,9 +8,10 @@ from dataclasses import replace
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import PREDICTED_PLACEMENT, Pod
 from agent.policy.pods import kai
+from agent.policy.pods.replicas import HASH_LABEL
 from agent.policy.pods.required_plugins import REQUIRED_PLUGINS
 
-_LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL)
+_LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, HASH_LABEL)
 _ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/", PREDICTED_PLACEMENT)
 _ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io", REQUIRED_PLUGINS)
 # written by the agent, and the last one by the scheduler extender
@@ -37,11 +38,19 @@ def used_annotations(annotations: Mapping[str, object]) -> dict[str, object]:
 
 
 def with_decision_metadata(pod: Pod) -> Pod:
-    """Return a kubelet's pod without labels, and with only the annotations on which a decision of the agent can depend.
+    """Return a kubelet's pod with only the annotations on which a decision or a report can depend.
 
-    The agent checks no queue for such a pod, and does not read what pinfold has written on it.
+    The agent does not read what pinfold has written on a pod.
     """
     keys = used_annotations(pod.annotations).keys() - _OWN_ANNOTATIONS
-    return replace(
-        pod, labels={}, annotations={key: pod.annotations[key] for key in keys if not kai.is_queue_annotation(key)}
-    )
+    return replace(pod, annotations={key: pod.annotations[key] for key in keys})
+
+
+def with_queue_metadata_of(pod: Pod, other: Pod) -> Pod:
+    """Return the pod with the labels of `other`, and with its annotations for queues; the same object if they are equal."""
+    theirs = {key: text for key, text in other.annotations.items() if kai.is_queue_annotation(key)}
+    own = {key: text for key, text in pod.annotations.items() if kai.is_queue_annotation(key)}
+    if (pod.labels, own) == (other.labels, theirs):
+        return pod
+    kept = {key: text for key, text in pod.annotations.items() if key not in own}
+    return replace(pod, labels=other.labels, annotations=kept | theirs)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-_HASH_LABEL = "pod-template-hash"  # a Deployment names the ReplicaSet of each revision NAME-HASH
+HASH_LABEL = "pod-template-hash"  # a Deployment names the ReplicaSet of each revision NAME-HASH
 
 
 class Workload(NamedTuple):
@@ -18,7 +18,7 @@ class Workload(NamedTuple):
 
 def identify_workload(controller: str, name: str, labels: Mapping[str, str]) -> Workload:
     """Return the workload of a pod, given its controller. The ReplicaSets of one Deployment are one workload."""
-    if controller == "ReplicaSet" and _HASH_LABEL in labels and name.endswith(suffix := f"-{labels[_HASH_LABEL]}"):
+    if controller == "ReplicaSet" and HASH_LABEL in labels and name.endswith(suffix := f"-{labels[HASH_LABEL]}"):
         return Workload("Deployment", name.removesuffix(suffix))
     return Workload(controller, name)
 

@@ -17,6 +17,9 @@ from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason
 from agent.policy.grants import holds
 from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
+from agent.policy.pod_sources import source_traits
+from agent.policy.pods.cpu_preferences import change_record
+from agent.policy.pods.metadata import with_queue_metadata_of
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.decide import describe
@@ -81,6 +84,25 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
     else:
         phase = PodPhase.ADMITTED
     return record if phase is record.phase else replace(record, phase=phase)
+
+
+def with_labels_of(desired: DesiredPod, other: Pod) -> DesiredPod:
+    """Return the desired pod with the labels and queue annotations of `other`; the same object if they are equal."""
+    pod = with_queue_metadata_of(desired.pod, other)
+    return desired if pod is desired.pod else replace(desired, pod=pod)
+
+
+def follow_labels(
+    record: PodRecord, desired: DesiredPod, silent_sources: Iterable[str]
+) -> tuple[PodRecord, DesiredPod]:
+    """Give the record and the desired pod the newest labels and queue annotations. An unchanged value is the same object.
+
+    The kubelet's list lags behind the API server's watch. While the watch is silent, as after a restart of the agent, that
+    list could bring back an earlier label, so the record keeps its own.
+    """
+    if any(source_traits(name).is_watch for name in silent_sources):
+        return record, with_labels_of(desired, record.pod)
+    return change_record(record, lambda pod: with_queue_metadata_of(pod, desired.pod)), desired
 
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:

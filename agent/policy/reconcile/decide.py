@@ -110,9 +110,9 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
     may_have_room = retry or run.released or run.resized
     steps.place(run, retry=may_have_room)
     steps.admit_new(run, run.wanted, run.rejected, retry=may_have_room)
-    while run.state.grants != grants and run.managers.topology.name.is_strict:
+    while run.state.grants != grants:
         grants = run.state.grants
-        steps.place_after_allocations(run)
+        steps.retry_after_allocations(run)
 
     steps.update_marks(run)
     after = before if run.state == before else replace(run.state, generation=before.generation + 1)

@@ -45,6 +45,7 @@ from agent.policy.reconcile.beside_kubelet import (
     PAUSED_MESSAGE,
     admitted_by_kubelet,
     describe_obstacle,
+    follow_labels,
     follow_sizes,
     followed,
     paused,
@@ -263,6 +264,8 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     by_uid = speakers(run.state, wanted)
     for uid, record in run.pod_records_in_scope().items():
         desired = by_uid.get(uid)
+        if desired is not None and admitted_by_kubelet(desired.source) and not desired.terminal:
+            record, desired = _update_labels(run, record, desired)  # the watch has them even if the kubelet is silent
         if _is_pod_source_unavailable(run, record):
             if desired is not None and desired.source not in run.seen.silent_sources:
                 record = replace(record, source=desired.source)  # another source takes over the pod
@@ -315,6 +318,13 @@ def _is_pod_confirmed_gone(run: Reconciliation, uid: str) -> bool:
     """
     alive = any(other == uid for other, _ in run.seen.alive)
     return run.seen.cgroups_seen and not run.seen.silent_sources and not alive
+
+
+def _update_labels(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> tuple[PodRecord, DesiredPod]:
+    after, desired = follow_labels(record, desired, run.seen.silent_sources)
+    if after is not record:
+        run.put(after)
+    return after, desired
 
 
 def _update_preferences(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> tuple[PodRecord, DesiredPod]:
@@ -630,15 +640,15 @@ def place(run: Reconciliation, *, retry: bool) -> None:
         _try_place(run, record)
 
 
-def place_after_allocations(run: Reconciliation) -> None:
-    """Retry the unplaced pods that can fit because there is less room.
+def retry_after_allocations(run: Reconciliation) -> None:
+    """Retry the admitted pods that wait for room, after others have taken some, so that their messages have the new amounts.
 
-    In scope container, the first container takes the first NUMA node that holds it, even if the others then do not fit.
+    A pod can even fit because there is less room. In scope container, the first container takes the first NUMA node that
+    holds it, even if the others then do not fit.
     """
+    _adjust_allocations(run, retry=True)
     for record in run.state.pods.values():
-        if record.unplaced is None or len(record.pod.containers) == 1 or record.phase is PodPhase.TERMINATING:
-            continue
-        if not run.awaited(record):
+        if record.unplaced is not None and record.phase is not PodPhase.TERMINATING and not run.awaited(record):
             _try_place(run, record)
 
 

@@ -47,9 +47,12 @@ class SteppedAgent:
 
     before_write: called with the file or the unit before each write of the loop. The loop is busy until it returns.
     after_write: called after each write of the loop or the gate.
+    feeds: the pod sources; by default, the node itself.
     """
 
-    def __init__(self, node: RememberingNode, config: Config, disk: Disk, runtime_name: str) -> None:
+    def __init__(
+        self, node: RememberingNode, config: Config, disk: Disk, runtime_name: str, *, feeds=(), reporter=None
+    ) -> None:
         self.node = node
         self.config = config
         self.before_write: Callable[[str], None] = lambda subject: None
@@ -72,10 +75,11 @@ class SteppedAgent:
         self.manager = self._stack.enter_context(started(Path(config.state.directory), rules.rules, disk))
         checks = HealthChecks()
         counters = self.counters = Counters()
-        sources = PodSources([node], checks)
+        sources = PodSources(feeds or [node], checks)
         host = HostIsolation(build_isolator(config), frozenset)
         self.gate = build_start_gate(config, self.manager, counters, self.inbox, sources, enforcement, host)
-        publisher = Publisher(self.manager, checks, NodeSnapshots(), lambda answers: None)
+        publisher = Publisher(self.manager, checks, NodeSnapshots(), lambda answers: None, reporter=reporter)
+        self.publisher = publisher
         inputs = LoopInputs(sources=sources, rules=rules, gate=self.gate)
         outputs = LoopOutputs(publisher=publisher, health_checks=checks, counters=counters)
         self.hold_seconds = 0.0  # the clock of the memory holds

@@ -175,6 +175,7 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
         ({"status": container(ready=True) | {"conditions": [{"type": "Ready", "status": "True"}]}}, False),
         ({"status": container() | {"podIP": "192.0.2.1"}}, False),
         ({"cpu": "2"}, True),
+        ({"metadata": {"labels": {QUEUE_LABEL: "2"}}}, True),
         ({"metadata": {"deletionTimestamp": "2026-01-02T00:00:00Z"}}, True),
         ({"status": container(containerID=f"containerd://{1:064x}")}, True),
         ({"status": container(state={"waiting": {}})}, True),
@@ -184,10 +185,3 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
 )
 def test_only_relevant_pod_update_triggers_reconcile(watched: WatchedNode, update, decides: bool) -> None:
     assert watched.update_triggers_reconcile(pod("db", **{"cpu": "1", "status": container(), **update})) is decides
-
-
-def test_label_update_is_stored_without_triggering_reconcile(watched: WatchedNode) -> None:
-    assert not watched.update_triggers_reconcile(
-        pod("db", cpu="1", status=container(), metadata={"labels": {QUEUE_LABEL: "2"}})
-    )
-    assert watched.feed.view().wanted[0].pod.labels == {QUEUE_LABEL: "2"}

@@ -9,6 +9,9 @@ from agent.kube.placements import NOT_PINNED, PLACEMENT, SHORTAGE, STATUS
 from agent.kube.sources.listed_pods import PodCache
 from agent.kube.sources.source import PodSourceRunner
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, PLACEMENT_ANNOTATIONS
+from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
+from agent.policy.pods import kai
+from agent.policy.pods.replicas import Workload, identify_workload
 from agent.policy.reconcile import holding
 from agent.policy.reconcile.beside_kubelet import is_static_pod
 from tests.kube.servers import pod
@@ -69,13 +72,15 @@ def test_only_changes_of_plain_shared_pods_may_wait(before, after, expected):
             for key in (*PLACEMENT_ANNOTATIONS, CPU_PREFERENCES, holding.ANNOTATION, *PLATFORM)
         ),
         ("annotations", f"{HIDE_HYPERTHREADS}/container.main", True),
+        *(("labels", key, True) for key in (QUEUE_LABEL, kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL)),
+        *(("annotations", key, True) for key in (POD_GROUP_ANNOTATION, kai.FRACTION)),
         ("labels", "app.kubernetes.io/name", False),
         *(("annotations", key, False) for each in (STATUS, NOT_PINNED, SHORTAGE, PLACEMENT) for key in each.keys),
         ("annotations", WAKE_ANNOTATION, False),
         ("annotations", "example.com/note", False),
     ],
 )
-def test_an_edit_of_the_metadata_wakes_the_loop_if_a_decision_reads_it(field, key, wakes):
+def test_an_edit_of_the_metadata_wakes_the_loop_if_a_decision_or_a_report_reads_it(field, key, wakes):
     pods = PodCache("apiserver")
     source = PodSourceRunner("apiserver", lambda: 3600.0, lambda: None)
     is_urgent = []
@@ -98,3 +103,14 @@ def test_only_what_an_owner_cannot_write_makes_a_pod_static(source, annotations,
     pods = PodCache(source)
     pods.replace([{**DB, "metadata": {**DB["metadata"], "annotations": annotations}}])
     assert [is_static_pod(each.pod) for each in pods.build_source_view(1.0).wanted] == [is_static]
+
+
+def test_listed_pod_keeps_the_label_by_which_its_deployment_is_found():
+    owners = [{"kind": "ReplicaSet", "name": "db-7c9f", "controller": True}]
+    metadata = {**DB["metadata"], "labels": {"pod-template-hash": "7c9f"}, "ownerReferences": owners}
+    pods = PodCache("apiserver")
+    pods.replace([{**DB, "metadata": metadata}])
+    (listed,) = pods.build_source_view(1.0).wanted
+    assert identify_workload(listed.controller, listed.controller_name, listed.pod.labels) == Workload(
+        "Deployment", "db"
+    )

@@ -54,6 +54,7 @@ from agent.policy.cgroups.verification import (
     SIMULATED,
     describe_observe_only_mode,
 )
+from agent.policy.grants import holds
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
 from agent.policy.resize.state import Actuation, in_progress
 
@@ -154,13 +155,16 @@ class Enforcement:
         """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
         if self._stale or not target.is_same_as(self._last.target):
             return True
-        return self._has_new_container() or self._has_missing_container_ended()
+        return self._has_new_container() or self._has_ended_container(target)
 
-    def _has_missing_container_ended(self) -> bool:
-        """A container that an outdated status lists has no tasks, like one in a sandbox, so its pod has got the shared pool."""
+    def _has_ended_container(self, target: EnforcementTarget) -> bool:
+        """Return whether a container has ended whose verdict is published, or whose pod may have the wrong CPUs.
+
+        A container that an outdated status lists has no tasks, like one in a sandbox, so its pod has got the shared pool.
+        """
         tasks = self._last.located.tasks
         ended = self._last.running.difference(self.running_containers)
-        return any(key in tasks and not tasks[key].is_managed for key in ended)
+        return any(key in tasks and (not tasks[key].is_managed or holds(target.state.grants, key.pod)) for key in ended)
 
     def _has_new_container(self) -> bool:
         last = self._last

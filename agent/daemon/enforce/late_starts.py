@@ -38,6 +38,7 @@ from agent.policy.reconcile.late_starts import (
     find_resized_while_running,
     find_unpinned_init_containers,
     is_current_init_container,
+    select_exclusive_containers,
 )
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
@@ -120,6 +121,8 @@ class UnpinnedStartTracker:
         """
         state = self._state_manager.state
         pods = state.pods
+        if self._state_manager.mode is not Mode.RELEASED:
+            found_unpinned = select_exclusive_containers(state, found_unpinned)
         self._report_missed_waits(self._state.pods, pods)
         self._resized = {key for key in self._resized if key in found_unpinned or key in running}
         self._resized |= find_resized_while_running(self._state, state, self._running, running)

@@ -72,6 +72,16 @@ def has_inherited_cpuset(
     return not cpus <= exclusive_cpus and (pod is None or cpus == pod.effective or bool(cpus & reserved))
 
 
+def select_exclusive_containers(state: State, found: Mapping[ContainerCgroup, bool]) -> dict[ContainerCgroup, bool]:
+    """Omit the containers that a resize has moved to the shared pool. It no longer matters on which CPUs they started."""
+    cpu = state.grants.cpu
+    return {
+        key: value
+        for key, value in found.items()
+        if key.pod in cpu.pod_entries or key.container in cpu.entries.get(key.pod, ())
+    }
+
+
 def find_resized_while_running(
     before: State, after: State, ran: Collection[ContainerCgroup], running: Collection[ContainerCgroup]
 ) -> set[ContainerCgroup]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -117,6 +118,20 @@ def test_polling_returns_to_its_period_once_the_resize_is_listed() -> None:
         sources.deliver(IN_PROGRESS)
         sources.merged.follow_resize("uid-db", True)
         assert [sources.poll_once() == NO_PERIODIC_POLL for _ in range(3)] == [False, True, True]
+
+
+@pytest.mark.parametrize(("poll_seconds", "pause_seconds"), [(0.0, 0.05), (0.5, 0.5)])
+def test_slow_kubelet_gets_as_much_rest_as_a_poll_takes(monkeypatch, poll_seconds, pause_seconds) -> None:
+    clock = SimpleNamespace(now=0.0)
+
+    def poll() -> float:
+        clock.now += poll_seconds
+        return NO_PERIODIC_POLL
+
+    monkeypatch.setattr(source, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    kubelet = source.PodSourceRunner("kubelet", poll, lambda: None)
+    kubelet.refresh_until(lambda: False)
+    assert kubelet._read_source() == pause_seconds
 
 
 def test_polling_returns_to_its_period_if_the_resize_is_never_listed(monkeypatch) -> None:

@@ -76,9 +76,16 @@ def report_schema() -> Schema:
         time=_field({**_STRING, "format": "date-time"}, "When the report was created, in RFC 3339 format."),
         policies=_field(policies, "The policies in effect. They are `none` while pinfold pins nothing."),
         capacity=_field(_RESOURCES, "The node's capacity."),
-        allocatable=_field(_RESOURCES, "The node's allocatable resources. Memory excludes hugepages."),
+        allocatable=_field(
+            _RESOURCES,
+            "Capacity minus pinfold's reservations. Memory excludes hugepages. On Kubernetes, the kubelet admits pods by the "
+            "Node's `status.allocatable`, which can differ; see [the guide](../guides/occupancy.md#find-room-in-a-cluster).",
+        ),
         reserved=_field(_RESOURCES, "Capacity minus allocatable."),
-        totals=_field(_RESOURCES, "The sum of `effective` over all pods."),
+        totals=_field(
+            _RESOURCES,
+            "The sum of `effective` over all pods. It includes deferred resizes, and can exceed `allocatable`.",
+        ),
         zones=_field(_list(_ref("Zone")), "One zone per NUMA node."),
         pending=_field(
             _list(_ref("PendingPod")),

@@ -47,7 +47,8 @@ enforcement:
   nri: {}
   # On a Kubernetes node, a pod waits if no exclusive CPUs are free, instead of starting in the shared pool.
   #unplaced: wait
-  # Keep host services, interrupts and workqueues off exclusive CPUs; see `pinfold docs host-isolation`.
+  # Other services leave the CPUs of pins by default. With true, interrupts and workqueues leave too, and so does the host of
+  # a Kubernetes node. With false, nothing leaves. See `pinfold docs host-isolation`.
   #hostIsolation: true
 
 # Metrics and health endpoints, on loopback. Port 0 disables them.

@@ -425,8 +425,9 @@ def _check_containers(config: Config, status: Status, get_node: _GetNode) -> Ite
             uids = [pod["uid"] for pod in status["pods"]]
             top = locate_kubepods(detect_hierarchy(Path(section.cgroupRoot)), section.kubeletCgroupRoot, uids)
             owners += [top.path] if top is not None else []
+        isolates_services = "hostIsolation" in status and "services" in status["hostIsolation"]["parts"]
         yield from doctor_checks.check_host_processes(
-            Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive
+            Path(section.cgroupRoot), owners, online - non_exclusive, isolates_services=isolates_services
         )
 
 

@@ -21,7 +21,7 @@ from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_socket_option, select_agent_to_change
 from agent.commands.output import print_line, print_lines
 from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
-from agent.commands.pin_result import describe_cpus, describe_memory, describe_next_step
+from agent.commands.pin_result import describe_cpus, describe_memory, describe_next_step, describe_other_services
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
 from agent.formats.protocols.unit_files import unit_cgroup
@@ -288,7 +288,7 @@ def pin_workload(
     earlier = before.annotations.get(CPU_PREFERENCES, "") if before else ""
     text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
     affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer.get("affinities", {}).items()}
-    knowledge = AgentKnowledge(affinities, pins_memory)
+    knowledge = AgentKnowledge(affinities, pins_memory, CPUSet.parse(answer.get("isolatedCpus", "")))
     has_moved = bool(service) and services.get_service_slice(clients.systemd, service) == unit
     earlier_size = Size.of([before]) if before and has_moved else None
     warnings = _check_settings(clients, service, unit, path, text, knowledge, earlier_size)
@@ -390,6 +390,7 @@ def pin_workload(
     return [
         *describe_cpus(subject, status, limits[CPU]),
         *describe_memory(status, limits.get(MEMORY), nodes, node_before, node),
+        *describe_other_services(service, status, node),
         describe_next_step(service, unit, status),
         *displaced,
         *conflicts,

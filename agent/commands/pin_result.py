@@ -52,6 +52,31 @@ def describe_memory(
     yield from (f"Warning: {problem}" for problem in select_problems(after, ProblemKind.MEMORY) if problem not in known)
 
 
+def describe_other_services(service: str, pod: PodEntry, node: Status) -> Iterator[str]:
+    """Yield which CPUs remain for the host's other services, or why they still use the pin's exclusive CPUs.
+
+    service: "" for a container.
+    """
+    if pod["containers"][0]["isolation"] == "host":
+        return
+    isolation = node.get("hostIsolation")
+    if isolation is None or (services := isolation["parts"].get("services")) is None:
+        yield (
+            "Other services: not isolated, so they still use these CPUs; enforcement.hostIsolation turns that off, "
+            "or is not set on this Kubernetes node"
+        )
+        return
+    line = f"Other services: keep {format_cpus(CPUSet.parse(isolation.get('remainingCpus', '')))}"
+    if f"default/{pod['name']}" in isolation.get("waitingFor", ()):
+        line += " after the restart" if service else " after the container's start"
+    elif services["state"] == "pending":
+        line += ", but have not moved yet; see `pinfold status`"
+    if services["failed"]:
+        subject, why = next(iter(services["failed"].items()))
+        line += f"; not isolated: {subject}: {why}; see `pinfold status`"
+    yield line
+
+
 def describe_next_step(service: str, slice_name: str, pod: PodEntry) -> str:
     """Return whether the workload runs on its CPUs, or what makes it do so.
 

@@ -277,6 +277,11 @@ def _format_agent_summary(agent: AgentEntry, now: float) -> str:
 
 def _format_host_isolation(isolation: HostIsolationEntry) -> str:
     cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
+    if waiting := isolation.get("waitingFor"):
+        start = f"waiting for {join_names(waiting, 2)} to start pinned"
+        if not isolation["cpus"]:
+            return f"host isolation: {start}"
+        cpus += f"; {start}"
     line = f"host isolation ({cpus}): "
     for index, (name, part) in enumerate(isolation["parts"].items()):
         state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)

@@ -723,14 +723,15 @@ class EnforcementSection(Section):
     `enforcement.runtimeEndpoint`."""
     hostIsolation: HostIsolationSection | None = None
     """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` enables all three, and `false`
-    disables them. See `pinfold docs host-isolation`."""
+    disables them. If the key is not set, services leave the CPUs of `pinfold pin` and `pinfold exec`, except on a
+    Kubernetes node. See `pinfold docs host-isolation`."""
 
     @field_validator("hostIsolation", mode="before")
     @classmethod
     def _expand_boolean_shorthand(cls, value: object) -> object:
-        """Convert `hostIsolation: true` to a section with default values, and `hostIsolation: false` to null."""
+        """Convert `hostIsolation: true` to a section with default values, and `false` to one without any part."""
         if isinstance(value, bool):
-            return {} if value else None
+            return {} if value else dict.fromkeys(HostIsolationSection.model_fields, False)
         return value
 
     @model_validator(mode="after")

@@ -233,6 +233,7 @@ class ControlMethods:
             "queueLabel": self.state_manager.rules.options.queue_label,
             "hasAccountant": self.state_manager.rules.options.has_accountant,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
+            "isolatedCpus": str(self.host.isolated_cpus) if self.host is not None else "",
             "hold": str(inhibitor_path(self.state_manager.directory, str(params.get("uid", "")))),
             "preparesMemory": True,  # the method `pin-memory` exists
             "predictsNodes": True,  # the method `pin-nodes` exists
@@ -278,7 +279,14 @@ class ControlMethods:
                 [*self.health_checks.problems(), *self.status.list_problems()],
                 given,
             )
+            self._wait_for_host(each.pod)
         return True
+
+    def _wait_for_host(self, pod: Pod) -> None:
+        """Wait briefly until host isolation has handled the pod's exclusive CPUs."""
+        if self.host is not None:
+            self.features.call("host isolation", "update", self.host.update, self.state_manager.snapshot)
+            self.host.wait_until_applied(self.state_manager.state.grants.cpu.held_by(pod.uid))
 
     def _is_undecided(self, pod: Pod) -> bool:
         """Return whether an admission handler has yet to give its final answer about a pod or its resize."""
@@ -340,8 +348,7 @@ class ControlMethods:
         wanted, groups = self.enforcement.own.prepare_exec_cgroup(
             target, self.enforcement.get_intents(target), ContainerCgroup(pod.uid, container), process
         )
-        if self.host is not None:
-            self.host.wait_until_applied(state.grants.cpu.held_by(pod.uid))
+        self._wait_for_host(pod)
         log_event(_log, logging.INFO, "exec", pod=pod.namespaced_name, container=container, cpus=wanted.cpus)
         return ExecGrant(
             pod.uid,

@@ -205,7 +205,7 @@ def setting_warnings(loaded: LoadedConfig) -> Iterator[str]:
 
 def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
     section, key = loaded.config.enforcement, "enforcement.hostIsolation"
-    if section.hostIsolation is None:
+    if section.hostIsolation is None or not any(section.hostIsolation.model_dump().values()):
         return
     if not section.backend_traits.enforces_allocations:
         yield f"{key} has no effect with enforcement.backend: none"

@@ -25,7 +25,7 @@ from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import NodeRules, Snapshot, StateManager
 from agent.daemon.enforce.backends import Backend, build_no_op_enforcement, parse_parent_cgroup_path
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
+from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator, runs_in_installed_unit
 from agent.daemon.enforce.late_starts import start_restart_worker
 from agent.daemon.exit_reason import record_start
 from agent.daemon.features import Feature
@@ -341,7 +341,13 @@ def _build_host_isolation(
         return expected if found is None else expected | {found.path}
 
     isolator = build_isolator(config)
-    host = HostIsolation(isolator, find_workload_cgroups, enforces=enforcement.hierarchy is not None)
+    host = HostIsolation(
+        isolator,
+        find_workload_cgroups,
+        enforces=enforcement.hierarchy is not None,
+        get_slice=enforcement.slices.slice_path if enforcement.slices is not None else None,
+        is_installed=runs_in_installed_unit(),
+    )
     stack.callback(host.stop)
     return host, ConfinedUnits(isolator, find_workload_cgroups, host.confinements)
 

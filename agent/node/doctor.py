@@ -315,14 +315,15 @@ def check_host_processes(
     cgroup_mount: Path,
     container_cgroups: Iterable[PurePosixPath],
     exclusive: CPUSet,
-    non_exclusive: CPUSet,
     root: Path = Path("/"),
+    *,
+    isolates_services: bool = False,
 ) -> Iterator[CheckResult]:
     """Check for host processes that are allowed to run on exclusive CPUs.
 
     container_cgroups: the cgroups that contain the containers' processes.
-    non_exclusive: the non-exclusive CPUs, which any process may use.
     root: contains the /proc of this process's PID namespace, from which affinities are read.
+    isolates_services: whether host isolation is on for services.
     """
     if not exclusive:
         return
@@ -343,19 +344,18 @@ def check_host_processes(
     shown = ", ".join(name for name, _ in names.most_common(6)) + (", ..." if len(names) > 6 else "")
     subject = format_count(len(found), "host process", "host processes")
     text = f"{subject} can run on the exclusive CPUs {exclusive}: {shown}"
-    hint = hint_for_deployment(
-        on_host="run `pinfold host-services --apply` to confine host services to the reserved CPUs; "
-        "as a temporary fix on cgroup v2, run "
-        f"`systemctl set-property --runtime system.slice AllowedCPUs={non_exclusive}`, "
-        "and the same for user.slice and init.scope",
-        in_pod="add the systemd drop-ins that `pinfold host-services` prints to the node's image",
-    )
-    yield CheckResult(
-        "strangers",
-        Severity.WARNING,
-        text,
-        f"set enforcement.hostIsolation: true (cgroup v2 only); alternatively, {hint}",
-    )
+    if hierarchy.version == 1:
+        hint = hint_for_deployment(
+            on_host="run `pinfold host-services --apply` to confine host services to the reserved CPUs",
+            in_pod="add the systemd drop-ins that `pinfold host-services` prints to the node's image",
+        )
+    elif isolates_services:
+        hint = (
+            "start or restart the pinned workloads; `pinfold status` shows what host isolation waits for or cannot move"
+        )
+    else:
+        hint = "set enforcement.hostIsolation: true"
+    yield CheckResult("strangers", Severity.WARNING, text, hint)
 
 
 def check_host_units(confinements: Sequence[Confinement], units: UnitSettings, state: State) -> Iterator[CheckResult]:

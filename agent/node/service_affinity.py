@@ -13,10 +13,10 @@ from agent.model.cpuset import CPUListError, CPUSet
 from agent.model.plurals import format_cpus
 from agent.node.cgroups.systemd import SystemdBus, UnknownPropertyError
 from agent.node.host.processes import AffinityReader
+from agent.node.host.unit_files import read_script
 from agent.node.services import ServiceError, list_cgroup_tree, list_service_cgroups
 from agent.policy.host_units.own_affinity import CgroupProcesses
 from agent.policy.host_units.start_commands import (
-    MAX_SCRIPT_CHARACTERS,
     AffinityCommand,
     StartHost,
     find_affinity_commands,
@@ -34,6 +34,7 @@ class AgentKnowledge:
     # by PID: the CPUs that a process had chosen before host isolation changed its cpuset
     earlier_affinities: Mapping[int, CPUSet] = field(default_factory=dict)
     pins_memory: bool = False  # a pin's slice has only some NUMA nodes
+    taken_cpus: CPUSet = field(default_factory=CPUSet)  # the CPUs that host isolation may have taken from the service
 
 
 def check_own_cpus(
@@ -41,9 +42,8 @@ def check_own_cpus(
 ) -> list[str]:
     """Raise ServiceError if the service chooses its own CPUs. Its commands and scripts are searched, and its processes read.
 
-    The processes can clear only a command that a script may skip, and only if no cpuset restricts them: a cpuset replaces an
-    affinity that has none of its CPUs, and before Linux 6.2 every change of a cpuset resets the affinity. Host isolation
-    then gives such a service a cpuset with exactly its own CPUs, in which its processes look like any others.
+    The processes can clear only a command that a script may skip, and only if no cpuset but that of host isolation
+    restricts them. Any other cpuset can hide an affinity, whereas host isolation leaves a service the CPUs that it has chosen.
 
     Returns a warning if the search has given up at a limit.
     """
@@ -53,13 +53,13 @@ def check_own_cpus(
     running = reader.read_cgroups(
         str(path.relative_to(mount)) for group in groups for path in list_cgroup_tree(mount / group)
     )
-    host = StartHost(reader.read_allowed_cpus(""), _read_numa_nodes(mount), _read_text)
+    host = StartHost(reader.read_allowed_cpus(""), _read_numa_nodes(mount), read_script)
     own: dict[int, CPUSet] = {}
     for processes in running.values():
         own |= {pid: cpus for pid, cpus in agent.earlier_affinities.items() if pid in processes.affinities}
         own |= processes.own
     effect = f": its process {min(own)} may use only {format_cpus(own[min(own)])}" if own else ""
-    has_evidence = _shows_own_affinities(running, reader, host.cpus)
+    has_evidence = _shows_own_affinities(running, reader, host.cpus - agent.taken_cpus)
     skipped: set[str] = set()
     for setting, command in _find_commands(bus, loadable_unit(service), host, skipped):
         is_preparation = setting in _BEFORE_START
@@ -116,7 +116,7 @@ def _read_environment(bus: SystemdBus, unit: str) -> dict[str, str]:
         name, _, value = assignment.partition("=")
         environment[name] = value
     for path, _ in _read_property(bus, unit, "EnvironmentFiles"):
-        environment |= read_environment_file(_read_text(path) or "")
+        environment |= read_environment_file(read_script(path) or "")
     if directory := _read_property(bus, unit, "WorkingDirectory"):
         environment["PWD"] = str(directory).removeprefix("!")  # systemd's mark for a directory that may be missing
     return environment
@@ -134,15 +134,6 @@ def _read_numa_nodes(mount: Path) -> CPUSet:
     with suppress(OSError, CPUListError):
         return CPUSet.parse((mount / "cpuset.mems.effective").read_text())
     return CPUSet()
-
-
-def _read_text(path: str) -> str | None:
-    """Return the beginning of a regular file, or None. Files of size 0 are not opened, because those in /proc can block."""
-    with suppress(OSError, ValueError):
-        if Path(path).is_file() and Path(path).stat().st_size:
-            with Path(path).open(encoding="utf-8", errors="replace", newline="") as file:
-                return file.read(MAX_SCRIPT_CHARACTERS)
-    return None
 
 
 def _describe_remedy(service: str, setting: str, command: AffinityCommand, *, is_running: bool) -> str:

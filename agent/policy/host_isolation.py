@@ -31,6 +31,7 @@ from agent.policy.host_units.confinement import (
     is_system_service,
     parent_cgroup,
 )
+from agent.policy.host_units.isolated_pins import WatchedPin
 
 DEFAULT_IRQ = "default"
 # A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
@@ -62,6 +63,12 @@ class DesiredIsolation:
     nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
     boot_isolated: CPUSet = field(default_factory=CPUSet)  # the CPUs of `isolcpus=`; host activity is not moved to them
+    pins: tuple[WatchedPin, ...] = ()  # their CPUs are part of `exclusive`
+
+    def without_pins(self, pins: Iterable[WatchedPin]) -> DesiredIsolation:
+        """Return the isolation that leaves the host the CPUs of these pins."""
+        kept = union(pin.cpus for pin in pins)
+        return replace(self, exclusive=self.exclusive - kept) if kept else self
 
     @cached_property
     def free(self) -> CPUSet:
@@ -140,28 +147,12 @@ class AffinityWrite:
     restores: bool
 
 
-@dataclass(frozen=True, slots=True)
-class HostUnits:
-    """What the host's units need from host isolation.
-
-    resets_affinity: whether changing a cpuset replaces the CPU affinity of its tasks, as it does before Linux 6.2.
-    confined_services: the CPUs of the services whose processes have all chosen their own, by cgroup.
-    """
-
-    confinements: Sequence[Confinement] = ()
-    resets_affinity: bool = False
-    confined_services: Mapping[str, CPUSet] = field(default_factory=dict)
-
-
-_NO_UNITS = HostUnits()
-
-
 def plan_affinity_writes(
     originals: OriginalHostAffinities,
     settings: Sequence[AffinitySetting],
     desired: DesiredIsolation,
     unreadable: Collection[Key] = (),
-    units: HostUnits = _NO_UNITS,
+    confinements: Sequence[Confinement] = (),
 ) -> tuple[OriginalHostAffinities, tuple[AffinityWrite, ...]]:
     """Plan the affinity writes that keep host activity off the exclusive CPUs.
 
@@ -180,7 +171,7 @@ def plan_affinity_writes(
     writes = []
     cgroups = [each for each in settings if each.key[0] is IsolationTarget.SERVICES]
     others = (_plan_mask(originals, each, desired) for each in settings if each.key[0] is not IsolationTarget.SERVICES)
-    for setting, original, wanted in (*_plan_cpusets(originals, cgroups, desired, units), *others):
+    for setting, original, wanted in (*_plan_cpusets(originals, cgroups, desired, confinements), *others):
         part, name = setting.key
         if written := frozenset({setting.cpus, wanted} - {original}):
             saved[setting.key] = SavedAffinity(original, written)
@@ -228,12 +219,14 @@ def list_explained_affinities(
 ) -> list[CPUSet]:
     """Return the affinities that a process in this cgroup can have without having chosen them.
 
-    These are `CPUAffinity=`, and the cpusets that pinfold has written, which a program may have saved and restored.
+    These are what its unit configures, and the cpusets that pinfold has written, which a program may have saved and restored.
     """
     groups = (PurePosixPath(cgroup), *PurePosixPath(cgroup).parents)
     saved = (originals.saved.get((IsolationTarget.SERVICES, str(each))) for each in groups)
     written = [cpus for each in saved if each is not None for cpus in each.written]
-    return written + [each.cpus for each in unit_settings if each.setting == AFFINITY and each.concerns(cgroup)]
+    return written + [
+        each.cpus for each in unit_settings if each.setting in (AFFINITY, PROCESS) and each.concerns(cgroup)
+    ]
 
 
 def original_cpus(originals: OriginalHostAffinities, key: Key, current: CPUSet) -> CPUSet:
@@ -271,17 +264,17 @@ class _PlannedCgroup:
     allowed: CPUSet  # its effective CPUs without pinfold
     effective: CPUSet  # its effective CPUs after the writes
     is_restricted: bool = False  # it is part of a subtree that would have exclusive CPUs
-    is_written: bool = False  # it or an ancestor is about to change
 
 
 def _plan_cpusets(
-    originals: OriginalHostAffinities, cgroups: Iterable[AffinitySetting], desired: DesiredIsolation, units: HostUnits
+    originals: OriginalHostAffinities,
+    cgroups: Iterable[AffinitySetting],
+    desired: DesiredIsolation,
+    confinements: Sequence[Confinement],
 ) -> Iterator[_Planned]:
     """Plan the cpusets of the host's cgroups, parents first. A cgroup that inherits suitable CPUs is not written."""
-    needs = find_needed_cpus(units.confinements, desired)
-    affinities = {each.cgroup: each.cpus for each in units.confinements if each.setting == AFFINITY}
-    affinities |= units.confined_services
-    configured = {each.cgroup: each.cpus for each in units.confinements if each.setting == ALLOWED_CPUS}
+    needs = find_needed_cpus(confinements, desired)
+    configured = {each.cgroup: each.cpus for each in confinements if each.setting == ALLOWED_CPUS}
     free = desired.free
     is_on = IsolationTarget.SERVICES in desired.parts
 
@@ -294,7 +287,7 @@ def _plan_cpusets(
             if not (original & parent.effective or parent.effective) <= target:
                 wanted = target
         effective = wanted & parent.effective or parent.effective
-        return wanted, _PlannedCgroup(allowed, effective, is_restricted, parent.is_written or wanted != setting.cpus)
+        return wanted, _PlannedCgroup(allowed, effective, is_restricted)
 
     planned: dict[str, _PlannedCgroup] = {}
     for setting in sorted(cgroups, key=lambda each: each.key[1].count("/")):
@@ -304,21 +297,8 @@ def _plan_cpusets(
         if wanted and not original and name in configured:  # the unit is starting, and systemd is about to write this
             original = configured[name]
             wanted, result = plan(setting, original, parent)
-        if units.resets_affinity and result.is_written and result.effective != setting.effective and not setting.exempt:
-            # The tasks are about to get the cgroup's CPUs as their affinity, so CPUAffinity= becomes its cpuset. That
-            # cannot be undone without the same effect, and ends when the unit stops.
-            own = _affinity_of_unit(name, affinities) & result.allowed
-            if own and not result.effective <= own:
-                original = own
-                wanted, result = plan(setting, original, parent)
         planned[name] = result
         yield setting, original, wanted
-
-
-def _affinity_of_unit(cgroup: str, affinities: Mapping[str, CPUSet]) -> CPUSet:
-    """Return the `CPUAffinity=` of a cgroup's unit. PID 1 and the system's services have the manager's by default."""
-    inherits = cgroup == "init.scope" or (cgroup.endswith(".service") and ".service/" not in cgroup)
-    return affinities.get(cgroup) or affinities.get("" if inherits else cgroup, CPUSet())
 
 
 def find_needed_cpus(

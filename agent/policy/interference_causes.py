@@ -93,7 +93,7 @@ class ActivitySnapshotPair:
     containers: Mapping[int, str] = field(default_factory=dict)  # PID -> "namespace/pod/container"
     cgroups: Mapping[int, str] = field(default_factory=dict)  # PID -> its cgroup in systemd's hierarchy
     cgroup_version: int = 2
-    isolated: Collection[str] = ()  # the enabled parts of enforcement.hostIsolation
+    isolated: Collection[str] = ()  # the enabled parts of host isolation
 
     @property
     def elapsed_seconds(self) -> float:
@@ -210,7 +210,7 @@ def _find_competing_tasks(snapshots: ActivitySnapshotPair, workload: DiagnosedWo
 
 def _host_isolation_remedy(snapshots: ActivitySnapshotPair, target: IsolationTarget, description: str) -> str:
     if target in snapshots.isolated:
-        return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {target} that were not moved"
+        return f"host isolation is enabled; `pinfold status -o json` lists the {target} that were not moved"
     return f"enable enforcement.hostIsolation, which keeps {description} off exclusive CPUs"
 
 

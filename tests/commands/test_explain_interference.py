@@ -134,7 +134,7 @@ def test_reports_other_tasks_that_ran_on_the_exclusive_cpu(host, pid, name, thre
 def test_does_not_suggest_host_isolation_when_it_is_already_enabled(host):
     host.isolated = ["services"]
     (cause,) = host.causes(lambda: host.thread(HOST, "tar", 2, 60, cgroup="0::/backup.service")).values()
-    assert cause["remedy"].startswith("enforcement.hostIsolation is enabled")
+    assert cause["remedy"].startswith("host isolation is enabled")
 
 
 def test_control_characters_in_thread_names_are_escaped(host):

@@ -81,7 +81,7 @@ def test_pin_avoids_the_cpus_of_other_units_or_names_them(machine):
 @pytest.mark.long(light=True)
 def test_running_service_is_pinned_only_after_its_restart(node):
     node.restart()
-    first, _, second = node.pin("alias", cpu="2", memory="1Gi")
+    first, _, _, second = node.pin("alias", cpu="2", memory="1Gi")
     assert first == "db.service: exclusive CPUs 1-2 (pod default/db)"
     assert second.endswith("still runs in /system.slice/db.service; run `systemctl restart db.service`")
     assert (node.cpus(), node.pods()["db"]["enforcement"]) == ("0-7", "not applied")
@@ -132,7 +132,7 @@ def test_stopped_service_has_no_enforcement_status(pinned):
 
 def test_pinning_a_container_creates_only_a_systemd_slice(node):
     lines = node.pin("shop", container=True, cpu="1", memory="1Gi")
-    assert lines[2] == "Start the container with --cgroup-parent=pinfold-pin.shop.slice"
+    assert lines[3] == "Start the container with --cgroup-parent=pinfold-pin.shop.slice"
     assert str(node.hierarchy.observe(ROOT / "pinfold-pin.shop.slice").effective) == "1"
     assert node.active == {"pinfold-pin.shop.slice"}
     assert node.unpin("shop", container=True) == ["container shop is unpinned, and its CPUs are released"]
@@ -147,7 +147,7 @@ def test_fractional_cpu_request_is_reported_as_shared(node):
 @pytest.mark.long(light=True)
 @pytest.mark.parametrize("count", [1, 4])
 def test_repeated_pin_command_resizes_the_service_without_a_feature_gate(pinned, count):
-    assert pinned.pin(cpu=str(count))[2] == "The workload is now running on these CPUs"
+    assert pinned.pin(cpu=str(count))[3] == "The workload is now running on these CPUs"
     assert len(CPUSet.parse(pinned.cpus())) == count
     assert (pinned.saved / f"{SLICE}.d/cpus").read_text() == pinned.cpus()
     assert "memory: 1Gi" in (pinned.manifests / "pin-db.yaml").read_text()
@@ -701,6 +701,17 @@ def test_a_process_in_a_restricted_cpuset_does_not_show_that_its_script_skipped_
         node.pin(cpu="1")
 
 
+def test_the_cpuset_of_host_isolation_does_not_hide_that_a_script_skipped_taskset(machine):
+    host = HostIsolation(ScriptedHost(machine.folder / "host").isolator(), frozenset)
+    with machine.agent(host=host, isolates=True):
+        machine.pin("shop", container=True, cpu="2")
+        run_script(machine, "[ -e /etc/fast ] && exec taskset -c 5 db\nexec db\n")
+        machine.kernel.write(machine.kernel.root / "system.slice/cpuset.cpus", "0,3-7")
+        machine.threads[PID] = CPUSet.parse("0,3-7")
+        assert "Other services: keep CPUs 0,4-7" in machine.pin(cpu="1")
+    host.stop()
+
+
 @pytest.mark.long(light=True)
 def test_an_affinity_that_the_agent_remembers_counts_only_while_its_process_runs(machine):
     isolator = ScriptedHost(machine.folder / "host").isolator()
@@ -851,7 +862,7 @@ def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
 @pytest.mark.long(light=True)
 def test_pin_command_cancels_a_pending_unpin(pinned):
     pinned.unpin()
-    assert pinned.pin(cpu="3", memory="1Gi")[2] == "The workload is now running on these CPUs"
+    assert pinned.pin(cpu="3", memory="1Gi")[3] == "The workload is now running on these CPUs"
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 

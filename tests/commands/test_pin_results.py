@@ -55,11 +55,9 @@ def test_memory_is_pinned_for_a_service_that_was_pinned_before_the_policy_became
     history.restart("db")
     history.restart_agent(memory_policy="Static")
     history.pin("shop", cpu="2", memory="256Mi", prefer="numa-node=1")
-    assert history.pin("db", memory="1Gi") == [
-        "db.service: exclusive CPU 1 (pod default/db)",
-        "Memory: limit 1 GiB, pinned to NUMA node 0",
-        "The workload is now running on these CPUs",
-    ]
+    cpus, memory, _, step = history.pin("db", memory="1Gi")
+    assert cpus == "db.service: exclusive CPU 1 (pod default/db)"
+    assert (memory, step) == ("Memory: limit 1 GiB, pinned to NUMA node 0", "The workload is now running on these CPUs")
     assert read_nodes(history, "db", "shop") == ["0", "1"]
 
 
@@ -80,7 +78,7 @@ def test_memory_that_cannot_be_pinned_is_rejected_with_a_size_that_can(history, 
 def test_a_pin_whose_memory_another_keeps_from_being_pinned_is_told_the_command(history):
     history.pin("db", cpu="1", memory="1Gi")
     history.restart_agent(memory_policy="Static")
-    _, _, memory, warning, _ = history.pin("shop", cpu="1", memory="512Mi", prefer="numa-node=1")
+    _, _, memory, warning, _, _ = history.pin("shop", cpu="1", memory="512Mi", prefer="numa-node=1")
     assert memory == "Memory: limit 512 MiB, allocated on NUMA node 1, but not pinned yet"
     assert warning.endswith("because of pod default/db (run `pinfold pin db.service --memory 1Gi`)")
     history.follow("pinfold pin db.service --memory 1Gi")

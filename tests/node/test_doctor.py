@@ -160,7 +160,7 @@ def test_reports_a_visible_conflict_although_other_processes_are_hidden(tmp_path
 def test_exclusive_cpus_count_as_free_of_host_processes_only_if_those_are_visible(tmp_path, first_process, level):
     write_file(tmp_path, "proc/1/comm", f"{first_process}\n")
     mount = ScriptedV2(tmp_path / "cgroup").root
-    found = doctor.check_host_processes(mount, [], CPUSet.parse("8191"), CPUSet.parse("0"), tmp_path)
+    found = doctor.check_host_processes(mount, [], CPUSet.parse("8191"), tmp_path)
     assert levels(found) == [level]
 
 

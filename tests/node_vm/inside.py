@@ -35,7 +35,7 @@ reservedSystemCPUs: "0-1"
 topologyManagerPolicy: best-effort
 topologyManagerScope: pod
 kubeletVersion: "1.37"
-enforcement: {periodSeconds: 1}
+enforcement: {periodSeconds: 1, hostIsolation: false}  # a later step creates a partition, and confines the host by hand
 """
 BESIDE = "sources: {kubelet: {url: 'http://127.0.0.1:10255', periodSeconds: 0.5}}\n"
 

@@ -27,7 +27,7 @@ reservedSystemCPUs: "0-1"
 topologyManagerPolicy: best-effort
 topologyManagerScope: pod
 kubeletVersion: "1.37"
-enforcement: {periodSeconds: 2}
+enforcement: {periodSeconds: 2, hostIsolation: false}
 """
 SPIN = "/usr/local/bin/spin"
 # set_mempolicy(MPOL_BIND, node 1)

@@ -1,4 +1,7 @@
-"""Guest steps for `test_isolation.py`: `enforcement.hostIsolation` under the shipped unit."""
+"""Guest steps for `test_isolation.py`: `enforcement.hostIsolation` under the shipped unit.
+
+The steps of `inside_default_isolation.py` run first.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,14 @@ import time
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from tests.node_vm import inside_default_isolation
 from tests.node_vm.guest import CGROUP, install_unit, properties, run_steps, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
 from tests.node_vm.inside_services import pinfold
 
 CONFIG = 'cpuManagerPolicy: static\nreservedSystemCPUs: "0-1"\n'
 KEY = Path("/etc/pinfold/config.d/isolation.yaml")
+OFF = "enforcement: {hostIsolation: false}\n"
 RECORD = Path("/var/lib/pinfold/host_isolation")
 WORKQUEUES = Path("/sys/devices/virtual/workqueue/cpumask")
 BUSY = ("sh", "-c", "while :; do :; done")
@@ -59,7 +64,7 @@ def settled() -> Any:
 
 
 def set_key(*, on: bool) -> None:
-    KEY.write_text("enforcement: {hostIsolation: true}\n" if on else "{}\n")
+    KEY.write_text("enforcement: {hostIsolation: true}\n" if on else OFF)
     call("reload")
     if on:
         settled()
@@ -91,9 +96,7 @@ def owner() -> dict[str, float]:
 
 def start() -> Any:
     install_unit(CONFIG)
-    # On emulated CPUs, a pass can take longer than the 2 s for which a container waits.
-    module = Path("/opt/pinfold/site/agent/daemon/enforce/host_isolation.py")
-    module.write_text(module.read_text().replace("\n_WAIT_SECONDS = 2.0", "\n_WAIT_SECONDS = 50.0"))
+    KEY.write_text(OFF)
     Path("/sys/bus/pci/devices/0000:00:03.0/remove").write_text("1")  # the random number generator, for `new_irq`
     Path("/etc/systemd/system/admin.slice").write_text("[Slice]\nAllowedCPUs=1-5\n")
     manifest("db", {}, {"main": {"limits": {"cpu": "1", "memory": "64Mi"}}})
@@ -178,7 +181,7 @@ def release() -> Any:
 
 
 def key_removed_after_kill() -> Any:
-    KEY.write_text("{}\n")
+    KEY.write_text(OFF)
     pid = properties("pinfold", "MainPID")["MainPID"]
     sh("systemctl", "kill", "--signal=KILL", "--kill-whom=main", "pinfold")
     killed = host()
@@ -369,9 +372,10 @@ def killed_at_writes() -> Any:
 
 if __name__ == "__main__":
     run_steps(
+        inside_default_isolation.FIRST_BOOT,
         (
+            *inside_default_isolation.SECOND_BOOT,
             *(start, busy_service, first_instruction, daemon_reload, new_irq, key_removed, moved_irq, release),
             *(key_removed_after_kill, hand_pinned_units, irqbalance, killed_at_writes),
         ),
-        (),
     )

@@ -1,4 +1,7 @@
-"""`enforcement.hostIsolation` on a real kernel with cgroup v2, under the shipped unit. `inside_isolation.py` has the steps."""
+"""Host isolation on a real kernel with cgroup v2, under the shipped unit.
+
+`inside_default_isolation.py` has the steps for the default, and `inside_isolation.py` those for `enforcement.hostIsolation`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
 from tests.node_vm.scenario import Seen, run_scenario, step
 
 pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:isolation"), pytest.mark.timeout(3600)]
@@ -18,7 +21,7 @@ NOT_ISOLATED = {"pinfold.slice", "IRQ 0", "IRQ 2"}
 
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
-    return run_scenario("inside_isolation", pinfold_job, tmp_path_factory.mktemp("isolation"), boots=("",))
+    return run_scenario("inside_isolation", pinfold_job, tmp_path_factory.mktemp("isolation"))
 
 
 @pytest.fixture
@@ -36,6 +39,84 @@ def original(everything: Seen) -> Seen:
 
 def using(host: Seen, cpus: CPUSet) -> set[str]:
     return {name for name, allowed in host.items() if CPUSet.parse(allowed) & cpus} - NOT_ISOLATED
+
+
+def expect_neighbors(everything: Seen, isolated: CPUSet) -> dict[str, list[str]]:
+    """Return the affinities that the unpinned services had without pins, minus these CPUs."""
+    before = step(everything, "without_pins")["affinities"]
+    return {
+        name: sorted({str(CPUSet.parse(cpus) - isolated) for cpus in each})
+        for name, each in before.items()
+        if name not in ("cache", "db")
+    }
+
+
+def cpus_of(seen: Seen, *pins: str) -> CPUSet:
+    return union(CPUSet.parse(seen["pins"][name]) for name in pins)
+
+
+def test_a_host_without_pins_does_not_change(everything: Seen) -> None:
+    seen = step(everything, "without_pins")
+    assert (seen["cpuset"], "hostIsolation" in seen["status"]) == ("", False)
+    assert (seen["affinities"]["plain"], seen["affinities"]["threads"]) == (["0-7"], ["0", "0-7"])
+
+
+@pytest.mark.parametrize(
+    ("name", "earlier", "pins"),
+    [
+        ("first_pin", True, ()),
+        ("first_pin", False, ("cache",)),
+        ("awaited_restart", False, ("cache",)),
+        *(
+            (name, False, ("cache", "db"))
+            for name in ("second_restart", "reloaded", "resized", "late_units", "after_boot")
+        ),
+        ("container", True, ("cache", "db")),
+        ("container", False, ("cache", "db", "box")),
+        ("command", True, ("cache", "db", "box")),
+        ("command", False, ("cache", "db", "box", "job")),
+    ],
+)
+def test_by_default_services_lose_only_the_cpus_of_started_pins(
+    everything: Seen, name: str, earlier: bool, pins: tuple[str, ...]
+) -> None:
+    seen = step(everything, name)["before"] if earlier else step(everything, name)
+    expected = expect_neighbors(everything, cpus_of(seen, *pins))
+    assert {name: seen["affinities"][name] for name in expected} == expected
+    assert (seen["isolation"]["cpus"], list(seen["isolation"]["parts"])) == (str(cpus_of(seen, *pins)), ["services"])
+    assert (seen["failed"], [each for each in seen["problems"] if "isolation" in each]) == ("", [])
+
+
+def test_a_service_that_awaits_its_restart_keeps_its_own_cpus(everything: Seen) -> None:
+    seen = step(everything, "awaited_restart")
+    assert seen["affinities"]["db"] == [str(CPUSet.parse("0-7") - cpus_of(seen, "cache"))]
+    remaining = CPUSet.parse("0-7") - cpus_of(seen, "cache", "db")
+    assert f"Other services: keep CPUs {remaining} after the restart" in seen["said"]
+
+
+def test_by_default_the_host_has_left_before_a_command_starts(everything: Seen) -> None:
+    seen = step(everything, "command")
+    assert seen["at start"]["plain"] == seen["affinities"]["plain"]
+
+
+def test_by_default_no_other_process_runs_on_the_cpus_of_a_busy_pin(everything: Seen) -> None:
+    others = step(everything, "busy_neighbors")["others"]
+    assert [name for name in others if not name.startswith("kernel ")] == []
+
+
+@pytest.mark.parametrize("name", ["late_units", "after_boot"])
+def test_by_default_units_that_need_an_exclusive_cpu_still_start(everything: Seen, name: str) -> None:
+    seen = step(everything, name)
+    cpu = seen["pins"]["cache"]
+    expected = {"late-setting": [cpu], "late-script": [cpu], "late-numactl": [str(CPUSet.parse(f"0,{cpu}"))]}
+    assert (expected | {"cache": [cpu], "db": [seen["pins"]["db"]]}).items() <= seen["affinities"].items()
+
+
+def test_unpin_gives_every_thread_its_affinity_back(everything: Seen) -> None:
+    seen = step(everything, "unpinned")
+    assert seen["running"] == expect_neighbors(everything, CPUSet())
+    assert seen["affinities"] == step(everything, "without_pins")["affinities"]
+    assert "hostIsolation" not in seen["status"]
 
 
 def test_busy_process_takes_no_time_from_an_exclusive_cpu(everything: Seen) -> None:
@@ -81,8 +162,7 @@ def test_confined_units_keep_their_cpus_and_start_under_isolation(everything: Se
         assert own.items() <= seen[moment].items(), moment
     assert (seen["restart"]["code"], seen["later"]["code"], seen["transient"]["code"]) == (0, 0, 0)
     assert (seen["restarted"]["later"], seen["transient"]["sudden"]) == (db, second)
-    # The template's slice has no cpuset controller, so Linux 6.1 may widen the affinity of its instance.
-    assert int(db) in CPUSet.parse(seen["restarted"]["task-a@1"])
+    assert seen["restarted"]["task-a@1"] == db
     assert CPUSet.parse(seen["restarted"]["numa"]) <= CPUSet.parse("4-7")
 
 

@@ -100,7 +100,7 @@ def test_ordinary_services_differ_only_as_the_manual_states(everything: Seen, ev
     isolated = [*pinned, *host.isolated(exclusive, "4-7")]
     allowed = {
         "installed": host.INSTALLED,
-        "pinned": pinned,
+        "pinned": [*pinned, *host.isolated(exclusive, host.ABSENT)],
         "isolated": isolated,
         "restarted": isolated,
         "removed": host.in_slice("pinned.service"),

@@ -130,7 +130,8 @@ def test_a_rejected_request_changes_nothing(everything: Seen) -> None:
 
 def test_pinning_takes_effect_only_after_the_service_restarts(everything: Seen) -> None:
     before = step(everything, "template")["before"]
-    assert (before["kernel"][CPUS], before["pod"]["enforcement"]) == ("0-7", "not applied")
+    assert CPUSet.parse(before["pod"]["cpus"]) < CPUSet.parse(before["kernel"][CPUS])
+    assert before["pod"]["enforcement"] == "not applied"
     assert r"systemctl restart 'worker@a\x2db.service'" in before["pod"]["enforcementReason"]
 
 
@@ -246,9 +247,11 @@ def test_restarted_agent_verifies_services_without_moving_them(everything: Seen)
 
 def test_host_isolation_moves_other_services_off_the_pinned_cpus(everything: Seen) -> None:
     seen = step(everything, "agent_returns")
-    pinned = union(CPUSet.parse(pod["cpus"]) for pod in seen["pods"].values())
+    pinned = union(CPUSet.parse(seen["pods"][name]["cpus"]) for name in ("redis", "worker"))
+    remaining = CPUSet.parse("0-7") - pinned
     assert (seen["redis"][CPUS], seen["host"]["cgroup"]) == ("1-3", "0::/system.slice/job.service")
-    assert CPUSet.parse(seen["host"][CPUS]) == CPUSet.parse("0-7") - pinned
+    # The container has run only briefly, so the agent may still wait for its first start.
+    assert CPUSet.parse(seen["host"][CPUS]) in (remaining, remaining - CPUSet.parse(seen["pods"]["shop"]["cpus"]))
 
 
 def test_release_command_resets_the_persisted_cpusets(everything: Seen) -> None:

@@ -23,6 +23,7 @@ from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.node.stop_guards import list_missing_guards, write_guards
+from agent.policy.host_isolation import IsolationTarget
 from agent.policy.pods.cpu_preferences import parse_preferences
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
@@ -177,14 +178,28 @@ class Node:
         )
 
     @contextmanager
-    def agent(self, enforcement=None, managers=None, boot="this-boot", units=None, has_accountant=True, **parts):
+    def agent(
+        self,
+        enforcement=None,
+        managers=None,
+        boot="this-boot",
+        units=None,
+        has_accountant=True,
+        isolates=False,
+        **parts,
+    ):
         with (
             started(
                 self.folder / "state",
                 rules(
                     managers,
                     boot_id=boot,
-                    options=LoopOptions(manifests=self.manifests, root=self.folder, has_accountant=has_accountant),
+                    options=LoopOptions(
+                        manifests=self.manifests,
+                        root=self.folder,
+                        has_accountant=has_accountant,
+                        host_isolation=frozenset({IsolationTarget.SERVICES} if isolates else ()),
+                    ),
                 ),
             ) as state_manager,
             looping(state_manager, enforcement or self.enforcement(), units=units, **parts) as daemon,

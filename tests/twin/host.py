@@ -12,7 +12,7 @@ EFFECTS = {
     "isolcpus": ("concepts/isolcpus.md", "a service without an affinity that starts afterwards may use the CPUs"),
     "pin": (
         "reference/pins.md",
-        "The service runs in its own slice from its next start. Other services do not change.",
+        "The service runs in its own slice from its next start.",
     ),
     "host-isolation": ("optional/host-isolation.md", "its original value, minus the exclusive CPUs and the CPUs in"),
 }

@@ -195,6 +195,7 @@ def _build_loop_options(config: Config) -> LoopOptions:
         host_isolation=frozenset(
             part for part in IsolationTarget if isolation is not None and getattr(isolation, part)
         ),
+        isolates_by_default=isolation is None and not config.sources.has_kubelet_source,
         free_hugepages=partial(read_free_hugepages, config),
         reported_hugepages=partial(hugepages_for_report, config),
         root=Path(config.node.root),

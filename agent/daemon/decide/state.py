@@ -63,7 +63,8 @@ class LoopOptions:
     strict_pod_quota: bool = False
     cfs_quota: bool = True
     hugepages_are_memory: bool = False  # see `CgroupOptions`
-    host_isolation: frozenset[IsolationTarget] = frozenset()
+    host_isolation: frozenset[IsolationTarget] = frozenset()  # the parts that `enforcement.hostIsolation` enables
+    isolates_by_default: bool = False  # that key is not set, and this is no Kubernetes node
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
     # like `free_hugepages`, but set only if a hugepage shortage rejects pods
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None

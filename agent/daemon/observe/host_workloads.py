@@ -255,7 +255,8 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
     if enforcement.hierarchy.version == 1:
         raise AgentError(
             "services and containers cannot be pinned on cgroup v1, because systemd does not manage cpusets there",
-            hint="boot with systemd.unified_cgroup_hierarchy=1, or run the program with `pinfold exec`",
+            hint="boot with systemd.unified_cgroup_hierarchy=1, or run the program with `pinfold exec`; "
+            "on cgroup v1, other services cannot be isolated and still use its CPUs",
         )
     if enforcement.slices is None or not enforcement.slices.can_create_slices:
         raise AgentError(

@@ -7,7 +7,8 @@ systemd.resource-control(5); systemd-system.conf(5).
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+import shlex
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -18,6 +19,8 @@ WITH_COMMANDS = (".service", ".socket", ".mount", ".swap")  # the unit types tha
 WITH_CGROUP = (*WITH_COMMANDS, ".slice", ".scope")
 _NUMA_MASK, _SLICE = "NUMAMask", "Slice"
 _KEYS = (AFFINITY, ALLOWED_CPUS, _NUMA_MASK, _SLICE)
+_COMMANDS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
+_START_KEYS = (*_COMMANDS, "Environment", "EnvironmentFile", "WorkingDirectory")
 _ANY_KEY = re.compile(rf"^\s*(?:{'|'.join(_KEYS)})\b", re.MULTILINE)
 
 
@@ -48,11 +51,24 @@ class UnitFiles:
     manager: list[Assignment] = field(default_factory=list)  # system.conf and its drop-ins, in order
 
 
-def decode_assignments(text: str) -> tuple[Assignment, ...]:
-    """Return the lines of a unit file that decide where the unit runs."""
-    if not _ANY_KEY.search(text):
+class ServiceStart(NamedTuple):
+    """The commands that start a service, and their surroundings."""
+
+    cgroup: str
+    commands: list[list[str]]
+    environment: dict[str, str]  # with the working directory as PWD
+    environment_files: list[str]
+
+
+def decode_assignments(text: str, *, with_commands: bool = False) -> tuple[Assignment, ...]:
+    """Return the lines of a unit file that decide where the unit runs.
+
+    with_commands: also return those that `list_service_starts` needs.
+    """
+    keys = (*_KEYS, *_START_KEYS) if with_commands else _KEYS
+    if not with_commands and not _ANY_KEY.search(text):
         return ()
-    return tuple(each for each in decode_lines(text) if each.key in _KEYS)
+    return tuple(each for each in decode_lines(text) if each.key in keys)
 
 
 def decode_lines(text: str) -> list[Assignment]:
@@ -83,13 +99,11 @@ def find_unit_settings(files: UnitFiles, cgroups: Collection[str], nodes: Mappin
     found = [Confinement("", AFFINITY, default)] if default else []
     # systemd prefixes a cgroup's name with "_" if it could be mistaken for a controller's file.
     running = {path.rpartition("/")[2].removeprefix("_"): path for path in cgroups}
-    aliases: dict[str, list[str]] = {}
-    for alias, unit in files.aliases.items():
-        aliases.setdefault(unit, []).append(alias)
+    aliases = _group_aliases(files)
     names = {*files.fragments, *files.drop_ins, *files.instances, *running}
-    if not any(drop_in.assignments for drop_ins in files.drop_ins.values() for drop_in in drop_ins):
+    if not any(_has_settings(drop_in.assignments) for drop_ins in files.drop_ins.values() for drop_in in drop_ins):
         # As on most hosts. A start waits for this function, so the units without relevant lines are skipped.
-        names = {name for name in names if files.fragments.get(name) or "@" in name}
+        names = {name for name in names if _has_settings(files.fragments.get(name)) or "@" in name}
     for name in sorted(names):
         if name.endswith(WITH_CGROUP) and name != "-.slice" and (lines := _merge_files(files, name, aliases)):
             values = {
@@ -102,6 +116,54 @@ def find_unit_settings(files: UnitFiles, cgroups: Collection[str], nodes: Mappin
                     paths = {unit_cgroup(name, slices[-1] if slices else ""), running.get(name, "")} - {""}
                     found += [Confinement(path, key, cpus) for path in sorted(paths)]
     return found
+
+
+def list_service_starts(files: UnitFiles, is_relevant: Callable[[str], bool]) -> Iterator[ServiceStart]:
+    """Yield the services, templates and enabled instances that have a relevant command line."""
+    aliases = _group_aliases(files)
+    for name in sorted({*files.fragments, *files.drop_ins, *files.instances}):
+        lines = _merge_files(files, name, aliases) if name.endswith(".service") else []
+        if not any(is_relevant(each.value) for each in lines if each.key in _COMMANDS):
+            continue
+        values: dict[str, list[str]] = {key: [] for key in (*_START_KEYS, _SLICE)}
+        for _, key, value in lines:
+            if key in values:
+                values[key] = [*values[key], expand_specifiers(value, name, "*")] if value else []
+        words = (word.partition("=") for line in values["Environment"] for word in _split_words(line))
+        environment = {variable: value for variable, _, value in words}
+        if directories := values["WorkingDirectory"]:
+            environment["PWD"] = directories[-1].removeprefix("-")
+        yield ServiceStart(
+            unit_cgroup(name, "".join(values[_SLICE][-1:])),
+            [_split_command(line) for key in _COMMANDS for line in values[key]],
+            environment,
+            [each.removeprefix("-") for each in values["EnvironmentFile"]],
+        )
+
+
+def _split_command(line: str) -> list[str]:
+    """Return a command's program and arguments. With the prefix "@", the second word is only the process's name."""
+    command = line.lstrip("@-:+!|")
+    words = _split_words(command)
+    return [*words[:1], *words[2:]] if "@" in line.removesuffix(command) else words
+
+
+def _split_words(line: str) -> list[str]:
+    try:
+        return shlex.split(line)
+    except ValueError:  # an unbalanced quote, which systemd rejects too
+        return []
+
+
+def _has_settings(lines: Iterable[Assignment] | None) -> bool:
+    return any(each.key in _KEYS for each in lines or ())
+
+
+def _group_aliases(files: UnitFiles) -> dict[str, list[str]]:
+    aliases: dict[str, list[str]] = {}
+    for alias, unit in files.aliases.items():
+        aliases.setdefault(unit, []).append(alias)
+    return aliases
 
 
 def unit_cgroup(name: str, slice_name: str) -> str:

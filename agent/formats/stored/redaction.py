@@ -370,4 +370,5 @@ def _redact_host_isolation(isolation: Mapping[str, Any]) -> Mapping[str, Any]:
         name: {**part, **{key: [REDACTED] * len(part[key]) for key in ("exempt", "failed", "pending") if key in part}}
         for name, part in isolation["parts"].items()
     }
-    return {**isolation, "parts": parts}
+    waiting = {"waitingFor": [REDACTED] * len(isolation["waitingFor"])} if "waitingFor" in isolation else {}
+    return {**isolation, **waiting, "parts": parts}

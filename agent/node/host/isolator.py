@@ -6,7 +6,7 @@ Applying an empty `DesiredIsolation` restores the original values.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
@@ -15,6 +15,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, union
 from agent.model.plurals import format_cpus
 from agent.model.problems import as_agent_error
+from agent.node.host.affinity_keeper import AffinityKeeper
 from agent.node.host.irqbalance import IrqbalanceBusyError, IrqbalanceClient
 from agent.node.host.processes import AffinityReader
 from agent.node.host.settings import (
@@ -32,7 +33,6 @@ from agent.policy.host_isolation import (
     AffinitySetting,
     AffinityWrite,
     DesiredIsolation,
-    HostUnits,
     IsolationTarget,
     Key,
     OriginalHostAffinities,
@@ -45,18 +45,14 @@ from agent.policy.host_isolation import (
     plan_affinity_writes,
 )
 from agent.policy.host_units.confinement import (
-    AFFINITY,
     CONFLICT_HINT,
-    PROCESS,
     Confinement,
     find_confinements,
-    is_system_service,
     parent_cgroup,
 )
 from agent.policy.host_units.own_affinity import (
     CgroupProcesses,
     RememberedAffinity,
-    find_confined_services,
     list_process_confinements,
     remember_affinities,
 )
@@ -92,7 +88,7 @@ class HostLayout:
     cgroups: Sequence[str] = ()
     with_cpuset: Collection[str] = ()
     unit_directories: Sequence[str] = ()
-    units: HostUnits = field(default_factory=HostUnits)
+    confinements: Sequence[Confinement] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +149,7 @@ class Isolator:
         units: UnitReader | None = None,
         clock: Callable[[], float] = time.monotonic,
         processes: AffinityReader | None = None,
+        keeper: AffinityKeeper | None = None,
     ) -> None:
         self.settings = settings
         self.file = record_file
@@ -160,6 +157,7 @@ class Isolator:
         self.irqbalance = IrqbalanceClient(settings.host_path("run") / "irqbalance", settings.root / "proc")
         self._clock = clock
         self._processes = processes or AffinityReader(settings.root, settings.cgroup_mount)
+        self._keeper = keeper or AffinityKeeper(self._processes)
         self._remembered: Sequence[RememberedAffinity] = ()
         self._watched: _ConfinementInputs | None = None  # as the last pass has read them
         self._record: OriginalHostAffinities | None = None  # the saved record; None until it is loaded
@@ -192,16 +190,19 @@ class Isolator:
             return IsolationResult(
                 {part: TargetIsolationResult(failed={RECORD: error}) for part in desired.parts}, record_error=error
             )
-        reading = self._read_settings(record, desired, only, is_awaited, units_changed=units_changed)
+        reading = self._read_settings(record, desired, only, is_awaited, units_changed=units_changed, dry_run=dry_run)
         parts, settings, unknown, layout = reading.parts, reading.settings, reading.unknown, reading.layout
-        units = (layout or HostLayout()).units
-        planned, writes = plan_affinity_writes(record, list(settings.values()), desired, unknown, units)
+        confinements = (layout or HostLayout()).confinements
+        planned, writes = plan_affinity_writes(record, list(settings.values()), desired, unknown, confinements)
         if reading.is_partial:
             planned = keep_earlier_irq_defaults(record, planned)
         if dry_run:
             return IsolationResult(parts, writes, self._damage, layout)
         unsaved = self._save_original_settings(planned)
         written = []
+        # The kernel resets affinities at each write, so their last reading must be as recent as possible.
+        if changes_cpusets := any(write.setting.key[0] is _SERVICES for write in writes):
+            self._keep_affinities()
         for write in writes:
             try:
                 if unsaved is not None and not write.restores:
@@ -210,11 +211,14 @@ class Isolator:
                     written.append(write)
             except AgentError as error:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
+        if changes_cpusets:
+            parts[_SERVICES].warnings = self._keep_affinities(after_write=True)
+        if _SERVICES not in desired.parts:
+            self._keeper.forget()
         # Forget the replaced values, which an administrator may set later. A start does not wait for that.
         if writes and unsaved is None and not reading.is_partial:
             current = [each for each in settings.values() if not self._is_unmovable_irq(each)]
-            needs = HostUnits(units.confinements)
-            settled, _ = plan_affinity_writes(planned, current, desired, unknown, needs)
+            settled, _ = plan_affinity_writes(planned, current, desired, unknown, confinements)
             unsaved = self._save_original_settings(settled)
         for part in desired.parts & parts.keys():
             of_part = [each for each in settings.values() if each.key[0] is part]
@@ -238,8 +242,13 @@ class Isolator:
 
     @property
     def remembered_affinities(self) -> Sequence[RememberedAffinity]:
-        """The CPUs that the processes of system services have chosen, even if the kernel has reset them since."""
+        """The CPUs that the processes of system services have chosen, even if a cpuset now hides that."""
         return self._remembered
+
+    @property
+    def has_irqbalance_bans(self) -> bool:
+        """Whether an irqbalance process may still have pinfold's banned CPUs."""
+        return self._record is not None and bool(self._record.bans)
 
     def reread_processes(self) -> tuple[Confinement, ...]:
         """Return the confinements of the last pass, with the present affinities of processes, which cannot be watched."""
@@ -339,6 +348,7 @@ class Isolator:
         is_awaited: Callable[[], bool],
         *,
         units_changed: bool,
+        dry_run: bool,
     ) -> _Reading:
         def recall(key: Key) -> AffinitySetting | None:
             irq = self._irqs.get(key)
@@ -364,7 +374,9 @@ class Isolator:
                 result.failed[part] = reading.error
             elif part is _SERVICES:
                 try:
-                    found.layout = self._read_layout(originals, desired, reading, result, units_changed=units_changed)
+                    found.layout = self._read_layout(
+                        originals, desired, reading, result, units_changed=units_changed, dry_run=dry_run
+                    )
                 except Exception as bug:  # noqa: BLE001 - the IRQs and the workqueues do not depend on the units
                     result.failed[part] = as_agent_error(bug)
             if reading.error is not None or (part is _SERVICES and found.layout is None):
@@ -390,6 +402,7 @@ class Isolator:
         result: TargetIsolationResult,
         *,
         units_changed: bool,
+        dry_run: bool,
     ) -> HostLayout | None:
         """Read the host's units. Return None if no cgroup may be restricted, because that could make unknown units fail."""
         is_on, nodes = _SERVICES in desired.parts, desired.nodes
@@ -408,13 +421,23 @@ class Isolator:
                 return None
         cpusets = {each.key[1]: original_cpus(originals, each.key, each.cpus) for each in reading.settings}
         self._watched = inputs = _ConfinementInputs(reading.cgroups, cpusets, units.settings, union(nodes.values()))
-        found, resets = self._read_processes(inputs, originals), self.settings.resets_affinity()
-        self._remembered = tuple(
-            remember_affinities(self._remembered if is_on else (), found, self._clock(), resets=resets)
-        )
+        if not dry_run:  # a daemon-reload may have written a cpuset
+            result.warnings = self._keep_affinities()
+        found = self._read_processes(inputs, originals)
+        self._remembered = tuple(remember_affinities(self._remembered if is_on else (), found, self._clock()))
         confinements = inputs.find_confinements(list_process_confinements(found, self._remembered))
-        needs = HostUnits(confinements, resets, find_confined_services(found))
-        return HostLayout(reading.cgroups, frozenset(cpusets), units.directories, needs)
+        return HostLayout(reading.cgroups, frozenset(cpusets), units.directories, confinements)
+
+    def _keep_affinities(self, *, after_write: bool = False) -> list[AgentError]:
+        """Restore the affinities that a change of a cpuset has reset, and return the failures.
+
+        Since Linux 6.2, the kernel resets only the affinity that keeps the host's processes off the CPUs of `isolcpus=`.
+        """
+        inputs, isolated = self._watched, self.settings.read_boot_isolated_cpus()
+        if inputs is None or not (isolated or self.settings.resets_affinity()):
+            return []
+        ordinary = inputs.online - isolated if isolated else CPUSet()
+        return [*self._keeper.follow(inputs.cgroups, inputs.unit_settings, ordinary, after_write=after_write)]
 
     def _write_setting(self, write: AffinityWrite, settings: dict[Key, AffinitySetting]) -> bool:
         """Write one CPU affinity, and update `settings` with the value read back.
@@ -522,7 +545,7 @@ def _record_cgroup_status(
 
     changed: the settings that pinfold has replaced.
     """
-    confinements = layout.units.confinements
+    confinements = layout.confinements
     conflicts = [each for each, cpus in find_needed_cpus(confinements, desired) if cpus <= desired.exclusive]
     effective: dict[str, CPUSet] = {}
     reachable: dict[str, CPUSet] = {}  # the exclusive CPUs of each cgroup, unless they are already reported
@@ -551,22 +574,3 @@ def _record_cgroup_status(
             hint = f"set AllowedCPUs= on any unit in {parent}, so that systemd enables the cpuset controller there"
             text = f"it cannot be kept off exclusive {format_cpus(shared)}, which another unit in its slice needs"
             result.failed[affinity_setting_name((_SERVICES, name))] = HostSettingError(text, hint=hint)
-    if layout.units.resets_affinity and desired.exclusive:
-        result.warnings += _warn_of_lost_affinities(confinements, effective, without_cpuset)
-
-
-def _warn_of_lost_affinities(
-    confinements: Sequence[Confinement], effective: Mapping[str, CPUSet], without_cpuset: Collection[str]
-) -> Iterator[HostSettingError]:
-    """Yield a warning for each affinity that has not become its unit's cpuset."""
-    of_services = [each for each in confinements if each.setting == PROCESS and is_system_service(each.cgroup)]
-    for each in confinements:
-        cpus, is_lost = each.cpus, each.setting == AFFINITY and each.cgroup in without_cpuset
-        if each in of_services:
-            cpus = union(other.cpus for other in of_services if other.cgroup == each.cgroup)
-            is_lost = each.cgroup in without_cpuset or not effective.get(each.cgroup, cpus) <= cpus
-        if is_lost:
-            yield HostSettingError(
-                f"{each} loses its affinity whenever the exclusive CPUs change, because Linux is older than 6.2",
-                hint=f"add AllowedCPUs={cpus} to the unit",
-            )

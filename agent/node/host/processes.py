@@ -12,6 +12,7 @@ from agent.model.cpuset import CPUListError, CPUSet, union
 from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles, parse_cpuset_cached
 from agent.policy.host_units.confinement import parent_cgroup
 from agent.policy.host_units.own_affinity import CgroupProcesses, find_own_affinities
+from agent.policy.host_units.requested_affinity import CgroupAffinities
 
 _KERNEL_THREAD = 0x00200000  # PF_KTHREAD, in the flags of /proc/PID/stat
 
@@ -63,6 +64,18 @@ class AffinityReader:
                 found[name] = self._read_processes(name, pids, cpus, manager, get_explained)
         return found
 
+    def read_cgroup_threads(self, cgroups: Iterable[str]) -> dict[str, CgroupAffinities]:
+        """Read the affinity of every thread in these cgroup v2 directories. It is empty if it cannot be read."""
+        found, allowed = {}, dict[str, CPUSet]()
+        for name in cgroups:
+            if (threads := self._list_pids(name, "cgroup.threads")) and (
+                cpus := self._read_allowed_cpus(name, allowed)
+            ):
+                found[name] = CgroupAffinities(
+                    cpus, {each: _to_cpus(frozenset(self._read_ids(each))) for each in threads}
+                )
+        return found
+
     def _read_processes(
         self,
         cgroup: str,
@@ -98,9 +111,9 @@ class AffinityReader:
         except OSError:
             return frozenset()
 
-    def _list_pids(self, cgroup: str) -> list[int]:
+    def _list_pids(self, cgroup: str, file: str = "cgroup.procs") -> list[int]:
         try:
-            return [int(each) for each in self._files.read(f"{self._mount}/{cgroup}/cgroup.procs").split()]
+            return [int(each) for each in self._files.read(f"{self._mount}/{cgroup}/{file}").split()]
         except (OSError, ValueError):  # removed, or threaded
             return []
 

@@ -196,6 +196,28 @@ class HostSettings:
                 found[name] = CPUSet.parse(self._files.read(f"{self.cgroup_mount}/{name}/cpuset.cpus"))
         return found
 
+    def list_unit_cgroups(self, workload_cgroups: Collection[PurePosixPath]) -> list[str]:
+        """Return the cgroups of the system's units outside the pods, but not the cgroups in those. Raises HostSettingError."""
+        units, slices = [], [PurePosixPath()]
+        while slices:
+            parent = slices.pop()
+            for name in self._list_child_cgroups(parent):
+                if not name.endswith(".slice"):
+                    units.append(f"{parent}/{name}".removeprefix("./"))
+                elif not is_workload_cgroup(parent / name, workload_cgroups):
+                    slices.append(parent / name)
+        return units
+
+    def is_populated(self, cgroup: str) -> bool:
+        """Return whether a cgroup exists, and it or a descendant has a process. Raises HostSettingError."""
+        path = f"{self.cgroup_mount}/{cgroup}/cgroup.events"
+        try:
+            return "populated 1" in self._files.read(path)
+        except OSError as error:
+            if error.errno in _GONE:
+                return False
+            raise _to_setting_error(path, error) from error
+
     def read_numa_nodes(self) -> dict[int, CPUSet]:
         """Return the online CPUs of each NUMA node. Raises HostSettingError."""
         system = self.root / "sys/devices/system"
@@ -210,6 +232,12 @@ class HostSettings:
             if found := re.match(r"(\d+)\.(\d+)", self._files.read(f"{self.root}/proc/sys/kernel/osrelease")):
                 return (int(found[1]), int(found[2])) < _KEEPS_AFFINITY
         return False
+
+    def read_boot_isolated_cpus(self) -> CPUSet:
+        """Return the CPUs of `isolcpus=`."""
+        with suppress(HostSettingError):  # some kernels show "(null)" for none
+            return self._read_cpus(self.root / "sys/devices/system/cpu/isolated")
+        return CPUSet()
 
     def count_interrupts(self, irq: str) -> int | None:
         """Return how often an IRQ has fired since boot; None if the kernel does not say."""

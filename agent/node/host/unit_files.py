@@ -25,6 +25,7 @@ from agent.formats.protocols.unit_files import (
 )
 from agent.policy.host_isolation import is_pod_unit
 from agent.policy.host_units.confinement import AFFINITY
+from agent.policy.host_units.start_commands import MAX_SCRIPT_CHARACTERS
 
 RUNTIME_DIRECTORY = "run/systemd"  # a daemon-reload replaces the generators' directories in it
 _SEARCH_PATH = (  # systemd.unit(5), in order of precedence
@@ -38,6 +39,7 @@ _MANAGER_PATH = ("etc/systemd", RUNTIME_DIRECTORY, "usr/local/lib/systemd", "usr
 _TYPES = tuple(each.removeprefix(".") for each in WITH_CGROUP)
 _MAX_BYTES = 1 << 20
 _MAX_LINKS = 8
+_HEADER_BYTES = 16  # of an ELF file; they include a NUL
 
 _Version = tuple[int, int, int]  # of a file: inode, size and ctime
 
@@ -54,9 +56,13 @@ class UnitFileScan:
 
 
 class UnitFileReader:
-    """Reads the unit files below `root`, and decodes only those that have changed. Thread-safe."""
+    """Reads the unit files below `root`, and decodes only those that have changed. Thread-safe.
 
-    def __init__(self, root: Path) -> None:
+    with_commands: also decode the commands that start services.
+    """
+
+    def __init__(self, root: Path, *, with_commands: bool = False) -> None:
+        self._with_commands = with_commands
         self._root = str(root).rstrip("/")
         self._decoded: dict[str, tuple[_Version, tuple[Assignment, ...]]] = {}
 
@@ -88,7 +94,7 @@ class UnitFileReader:
 
     def scan(self, workloads: Collection[PurePosixPath]) -> UnitFileScan:
         """Read all unit files except those of pods. Errors are part of the result."""
-        walk = _Walk(self._root, workloads, self._decoded)
+        walk = _Walk(self._root, workloads, self._with_commands, self._decoded)
         for rank, directory in enumerate(_SEARCH_PATH):
             if directory != "lib/systemd/system" or not Path(self._root or "/", "lib").is_symlink():
                 walk.read_unit_directory(rank, f"{self._root}/{directory}")
@@ -97,10 +103,25 @@ class UnitFileReader:
         return walk.scan
 
 
+def read_script(path: str) -> str | None:
+    """Return the beginning of a regular file, or None. That of a compiled program is only its first bytes.
+
+    Files of size 0 are not opened, because those in /proc can block.
+    """
+    with suppress(OSError, ValueError):
+        if stat.S_ISREG((found := os.stat(path)).st_mode) and found.st_size:  # noqa: PTH116 - one system call
+            with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - as above
+                start = file.read(_HEADER_BYTES)
+                rest = b"" if b"\0" in start else file.read(MAX_SCRIPT_CHARACTERS)
+            return (start + rest).decode(errors="replace")[:MAX_SCRIPT_CHARACTERS]
+    return None
+
+
 @dataclass(slots=True)
 class _Walk:
     root: str
     workloads: Collection[PurePosixPath]
+    with_commands: bool
     earlier: dict[str, tuple[_Version, tuple[Assignment, ...]]]
     decoded: dict[str, tuple[_Version, tuple[Assignment, ...]]] = field(default_factory=dict)
     scan: UnitFileScan = field(default_factory=UnitFileScan)
@@ -176,7 +197,8 @@ class _Walk:
                 raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
             version, known = (found.st_ino, found.st_size, found.st_ctime_ns), self.earlier.get(path)
             if known is None or known[0] != version:
-                known = version, decode_assignments(Path(path).read_bytes().decode(errors="replace"))
+                text = Path(path).read_bytes().decode(errors="replace")
+                known = version, decode_assignments(text, with_commands=self.with_commands)
         except FileNotFoundError:
             if unit.endswith(WITH_CGROUP) and path != f"{self.root}/dev/null":
                 self.scan.dangling.add(unit)

@@ -9,11 +9,18 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
-from agent.formats.protocols.unit_files import WITH_COMMANDS, find_unit_settings, unit_cgroup
-from agent.model.cpuset import CPUSet
+from agent.formats.protocols.unit_files import (
+    WITH_COMMANDS,
+    UnitFiles,
+    find_unit_settings,
+    list_service_starts,
+    unit_cgroup,
+)
+from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.systemd import (
     BACKOFF_SECONDS,
     SystemdBus,
@@ -21,9 +28,15 @@ from agent.node.cgroups.systemd import (
     SystemdPermissionError,
     SystemdUnreachableError,
 )
-from agent.node.host.unit_files import RUNTIME_DIRECTORY, UnitFileReader, UnitFileScan
+from agent.node.host.unit_files import RUNTIME_DIRECTORY, UnitFileReader, UnitFileScan, read_script
 from agent.policy.host_isolation import is_pod_unit, is_workload_cgroup
-from agent.policy.host_units.confinement import AFFINITY, ALLOWED_CPUS, Confinement
+from agent.policy.host_units.confinement import AFFINITY, ALLOWED_CPUS, PROCESS, Confinement
+from agent.policy.host_units.start_commands import (
+    StartHost,
+    find_affinity_commands,
+    mentions_affinity_command,
+    read_environment_file,
+)
 
 _TYPES = (*WITH_COMMANDS, ".slice")  # a scope exists only while it runs, so its cgroup shows its setting
 _CALL_SECONDS = 60.0  # systemd reads every unit file to list them
@@ -66,16 +79,25 @@ class UnitReader:
 
     root: the directory that contains etc/, run/ and usr/.
     sees_files: False in a pod, which has only /run/systemd.
+    searches_commands: whether `taskset` and `numactl` in the commands of services count as settings.
     on_answer: an attribute, which is called from another thread when systemd has answered.
     """
 
-    def __init__(self, root: Path, *, sees_files: bool = True, call_seconds: float = _CALL_SECONDS) -> None:
-        self.files = UnitFileReader(root)
+    def __init__(
+        self,
+        root: Path,
+        *,
+        sees_files: bool = True,
+        searches_commands: bool = True,
+        call_seconds: float = _CALL_SECONDS,
+    ) -> None:
+        self.files = UnitFileReader(root, with_commands=searches_commands)
         self.on_answer: Callable[[], None] = lambda: None
         self._root = root
         self._sees_files = sees_files
         self._call_seconds = call_seconds
-        self._scan: UnitFileScan | None = None
+        self._searches_commands = searches_commands
+        self._scan: tuple[UnitFileScan, list[Confinement]] | None = None  # with the settings in commands
         self._answer = _Answer()
         self._asking = threading.Lock()
         self.answer_count = 0
@@ -96,8 +118,11 @@ class UnitReader:
             Otherwise its last answer is used.
         files_changed: False if the files are known to be as the last call found them.
         """
-        self._scan = scan = self.files.scan(workloads) if files_changed or self._scan is None else self._scan
-        settings, error = find_unit_settings(scan.files, cgroups, nodes), None
+        if files_changed or self._scan is None:
+            scan = self.files.scan(workloads)
+            self._scan = scan, list(self._search_commands(scan.files, nodes)) if self._searches_commands else []
+        scan, of_commands = self._scan
+        settings, error = [*find_unit_settings(scan.files, cgroups, nodes), *of_commands], None
         errors = {path: UnknownUnitsError(f"cannot be read: {why}") for path, why in scan.unreadable.items()}
         is_listening = SystemdBus(self._root).is_listening()
         is_blind = not self._sees_files and (is_listening or "init.scope" in cgroups)
@@ -110,6 +135,18 @@ class UnitReader:
                 errors |= dict.fromkeys(["systemd"] if is_blind else scan.dangling, _explain_missing_answer(answer))
         of_host = [each for each in settings if not _is_in_workload(PurePosixPath(each.cgroup), workloads)]
         return UnitSettings(of_host, scan.directories, errors, error)
+
+    def _search_commands(self, files: UnitFiles, nodes: Mapping[int, CPUSet]) -> Iterator[Confinement]:
+        """Yield the CPUs without which `taskset` or `numactl` would fail at a service's next start, as in a boot."""
+        root = str(self._root).rstrip("/")
+        host = StartHost(union(nodes.values()), CPUSet.of(nodes), lambda path: read_script(root + path))
+        for start in list_service_starts(files, partial(mentions_affinity_command, read_file=host.read_file)):
+            environment = dict(start.environment)
+            for path in start.environment_files:
+                environment |= read_environment_file(host.read_file(path) or "")
+            for arguments in start.commands:
+                for command in find_affinity_commands(arguments, environment, host):
+                    yield from (Confinement(start.cgroup, PROCESS, cpus) for cpus in command.list_needed_cpus(nodes))
 
     def wait_for_systemd(self, timeout_seconds: float) -> None:
         """Wait until systemd has answered the question of the last `read`, if there was one."""

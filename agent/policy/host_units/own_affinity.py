@@ -65,12 +65,9 @@ class RememberedAffinity:
 
 
 def remember_affinities(
-    earlier: Iterable[RememberedAffinity], found: Mapping[str, CgroupProcesses], now_seconds: float, *, resets: bool
+    earlier: Iterable[RememberedAffinity], found: Mapping[str, CgroupProcesses], now_seconds: float
 ) -> Iterator[RememberedAffinity]:
-    """Yield the CPUs that system services have chosen, including those that no running process shows at this moment.
-
-    resets: whether the kernel replaces a process's affinity when its cpuset changes.
-    """
+    """Yield the CPUs that system services have chosen, including those that no running process shows at this moment."""
     for cgroup, processes in found.items():
         if is_system_service(cgroup):
             yield from (RememberedAffinity(cgroup, pid, cpus, now_seconds) for pid, cpus in processes.own.items())
@@ -79,7 +76,7 @@ def remember_affinities(
         if each.pid not in processes.affinities:
             if now_seconds - each.seen_seconds < REMEMBERED_SECONDS:
                 yield each
-        elif each.pid not in processes.own and (resets or processes.affinities[each.pid] == each.cpus):
+        elif each.pid not in processes.own and processes.affinities[each.pid] == each.cpus:
             yield replace(each, seen_seconds=now_seconds)
 
 
@@ -89,12 +86,3 @@ def list_process_confinements(
     """Return one confinement for each distinct affinity in each cgroup."""
     running = {Confinement(name, PROCESS, cpus) for name, each in found.items() for cpus in each.own.values()}
     return running | {Confinement(each.cgroup, PROCESS, each.cpus) for each in remembered}
-
-
-def find_confined_services(found: Mapping[str, CgroupProcesses]) -> dict[str, CPUSet]:
-    """Return the CPUs of the system services in which every process has chosen its own, by cgroup."""
-    return {
-        name: union(each.own.values())
-        for name, each in found.items()
-        if is_system_service(name) and each.own and len(each.own) == len(each.affinities)
-    }

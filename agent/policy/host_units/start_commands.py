@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from agent.model.cpuset import CPUListError, CPUSet
+from agent.model.cpuset import CPUListError, CPUSet, union
 from agent.policy.host_units.shell_flow import MAX_ARGUMENTS, ScriptReader, Truth
 from agent.policy.host_units.shell_words import MARKS, MAYBE, OWN_CPUS, UNKNOWN, UNSET
 
@@ -43,6 +43,7 @@ _NUMACTL_LIST = re.compile(r"(-[CNm]|--(?:physcpubind|cpunodebind|cpubind|membin
 _NUMACTL_VALUE = re.compile(r"-[CNmipPw]|--[a-z-]*(?:bind|interleave|preferred|preferred-many)")  # options with a value
 _CPU_OPTIONS = ("", "-c", "-C", "--physcpubind")
 _LITERAL = re.compile(r"!?(?:0x)?[0-9a-f][-0-9a-f,:]*", re.IGNORECASE)
+_ABSOLUTE_PATH = re.compile(r"(?<![\w/.])/[\w/.+@-]+")
 _UNIT_VARIABLE = re.compile(r"\$\$|\$\{(\w+)\}|^\$(\w+)$")
 
 
@@ -52,9 +53,23 @@ class AffinityCommand:
 
     text: str  # up to its list of CPUs or nodes
     script: str  # the file that contains it; "" for the unit's own command line
+    option: str  # the option that takes the list; "" for the mask of `taskset`
+    value: str  # the list
     is_certain: bool  # False if the script may skip it, or if its list is unknown
     needs_only_memory: bool = False  # it works on any CPUs, if the memory of its NUMA nodes is allowed
     targets_other_process: bool = False  # `taskset -p` for a PID that may not be the service's
+
+    def list_needed_cpus(self, nodes: Mapping[int, CPUSet]) -> list[CPUSet]:
+        """Return the sets of which the service's cgroup needs one CPU each, or the command fails. Empty if they are unknown.
+
+        nodes: the CPUs of each NUMA node.
+        """
+        ids = _parse_ids(self.option, self.value)
+        if self.needs_only_memory or self.targets_other_process or not ids:
+            return []
+        if self.option not in _CPU_OPTIONS:
+            return [union(cpus for node, cpus in nodes.items() if node in ids)]
+        return [ids] if self.option in ("", "-c") else [CPUSet.of([cpu]) for cpu in ids]  # numactl needs them all
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +118,12 @@ def find_affinity_commands(
             _Search(host, set() if skipped is None else skipped).search_command(expanded, _Caller("", variables))
         )
     )
+
+
+def mentions_affinity_command(line: str, read_file: Callable[[str], str | None]) -> bool:
+    """Return whether a command line, or a script that it names, contains `taskset` or `numactl`. Far cheaper than a search."""
+    scripts = (read_file(path) or "" for path in _ABSOLUTE_PATH.findall(line))
+    return any("taskset" in text or "numactl" in text for text in (line, *scripts))
 
 
 class _Search:
@@ -244,6 +265,8 @@ class _Search:
             yield AffinityCommand(
                 MARKS.sub("...", " ".join((program, *arguments[:count]))),
                 caller.script,
+                option,
+                value,
                 is_certain=caller.runs is Truth.YES and is_known and not is_foreign,
                 needs_only_memory=option in ("-m", "--membind") or (has_everything and option not in _CPU_OPTIONS),
                 targets_other_process=is_foreign,
@@ -252,11 +275,15 @@ class _Search:
     def _names_everything(self, option: str, value: str) -> bool:
         """Return whether a list has all CPUs or NUMA nodes of the host."""
         everything = self._host.cpus if option in _CPU_OPTIONS else self._host.numa_nodes
-        try:
-            named = CPUSet.parse(value) if option else CPUSet(int(value.replace(",", ""), 16))
-        except (CPUListError, ValueError):
-            return False
-        return bool(everything) and everything <= named
+        return bool(everything) and everything <= _parse_ids(option, value)
+
+
+def _parse_ids(option: str, value: str) -> CPUSet:
+    """Return the CPUs or NUMA nodes of a list, or of a mask if there is no option. Empty if the value is neither."""
+    try:
+        return CPUSet.parse(value) if option else CPUSet(int(value.replace(",", ""), 16))
+    except (CPUListError, ValueError):
+        return CPUSet()
 
 
 def _call(script: str, arguments: Sequence[str], variables: Mapping[str, str], runs: Truth) -> _Caller:

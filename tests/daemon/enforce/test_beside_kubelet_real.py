@@ -147,4 +147,6 @@ def test_doctor_lists_host_processes_that_can_run_on_exclusive_cpus(beside: Kube
     (found,) = [each for each in findings if each["check"] == "strangers"]
     assert found["level"] == "warning"
     assert "can run on the exclusive CPUs 1: " in found["text"]  # this test's own process is one of them
-    assert "AllowedCPUs=0`" in found["hint"]
+    assert (
+        "`pinfold host-services --apply`" in found["hint"] or "hostIsolation: true" in found["hint"]
+    )  # cgroup v1 or v2

@@ -5,13 +5,15 @@ from __future__ import annotations
 import errno
 import itertools
 import os
+import shutil
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
+from agent.node.host.affinity_keeper import AffinityKeeper
 from agent.node.host.isolator import Isolator
 from agent.node.host.processes import AffinityReader
 from agent.node.host.settings import HostFiles, HostSettings
@@ -50,6 +52,7 @@ class ScriptedHost(HostFiles):
         self.writes: list[str] = []
         self.now = 0.0  # the isolator's clock
         self.requested: dict[int, tuple[str, CPUSet]] = {}  # by thread: its cgroup, and the affinity that it has set
+        self.resets_affinity = False  # see `use_old_kernel`
         self._kernel = threading.RLock()
         self.state.mkdir(parents=True, exist_ok=True)
         for name in ("sys/fs/cgroup/cpuset.cpus.effective", "sys/devices/system/cpu/possible"):
@@ -93,9 +96,18 @@ class ScriptedHost(HostFiles):
 
     def _update_effective_cpus(self, group: Path, cpus: str) -> None:
         inherited = CPUSet.parse((group.parent / "cpuset.cpus.effective").read_text())
-        self.put(f"{group}/cpuset.cpus.effective", str(CPUSet.parse(cpus) & inherited or inherited))
+        effective = CPUSet.parse(cpus) & inherited or inherited
+        if self.resets_affinity and effective != CPUSet.parse((group / "cpuset.cpus.effective").read_text()):
+            name = str(group.relative_to(self.cgroups))
+            self.requested |= {thread: (name, effective) for thread, (own, _) in self.requested.items() if own == name}
+        self.put(f"{group}/cpuset.cpus.effective", str(effective))
         for child in group.glob("*/cpuset.cpus"):
             self._update_effective_cpus(child.parent, child.read_text())
+
+    def use_old_kernel(self) -> None:
+        """Behave as Linux 6.1, which replaces the affinity of every thread whose effective cpuset changes."""
+        self.resets_affinity = True
+        self.put("proc/sys/kernel/osrelease", "6.1.0")
 
     def unit(self, name: str, *lines: str, directory: str = "etc/systemd/system") -> None:
         """Write a unit file or a drop-in, with these lines in the section of its type."""
@@ -106,14 +118,33 @@ class ScriptedHost(HostFiles):
         """Replace the processes of a cgroup, and return their PIDs. Each is the affinities of its threads: "0-7 2"."""
         if not (self.cgroups / cgroup).exists():
             self.cgroup(cgroup)
-        pids = []
+        pids, ids = [], []
         for threads in processes:
             pids.append(pid := max((*self.requested, 1)) + 1)
             for thread, cpus in enumerate(threads.split(), pid):
                 self.requested[thread] = cgroup, CPUSet.parse(cpus)
                 (self.root / f"proc/{pid}/task/{thread}").mkdir(parents=True)
+                ids.append(thread)
         self.put(f"sys/fs/cgroup/{cgroup}/cgroup.procs", "\n".join(map(str, pids)))
+        self.put(f"sys/fs/cgroup/{cgroup}/cgroup.threads", "\n".join(map(str, ids)))
+        events = self.cgroups / cgroup / "cgroup.events"
+        with os.fdopen(os.open(events, os.O_WRONLY | os.O_CREAT), "w") as file:  # in place, which notifies its watchers
+            file.write(f"populated {int(bool(pids))}\n")
         return pids
+
+    def remove(self, cgroup: str) -> None:
+        """Remove a cgroup with its processes. As in the kernel, its `cgroup.events` need not report that."""
+        with self._kernel:
+            shutil.rmtree(self.cgroups / cgroup)
+
+    def set_affinity(self, thread: int, cpus: Iterable[int]) -> None:
+        """Handle sched_setaffinity(2), which fails if the thread's cgroup has none of the CPUs."""
+        with self._kernel:
+            cgroup, wanted = self.requested[thread][0], CPUSet.of(cpus)
+            allowed = wanted & CPUSet.parse(self.read(f"{self.cgroups}/{cgroup}/cpuset.cpus.effective"))
+            if number := self.fail.get("sched_setaffinity", 0 if allowed else errno.EINVAL):
+                raise OSError(number, os.strerror(number))
+            self.requested[thread] = cgroup, allowed if self.resets_affinity else wanted
 
     def get_affinity(self, thread: int) -> set[int]:
         """Return a thread's affinity, as Linux 6.2 computes it."""
@@ -163,7 +194,8 @@ class ScriptedHost(HostFiles):
         disk = _Disk(lambda name, number: self.strike(name, number))  # noqa: PLW0108 - tests replace `strike`
         settings, units = HostSettings(self.root, self.cgroups, self), UnitReader(self.root, **unit_reader)
         processes = AffinityReader(self.root, self.cgroups, self, self.get_affinity)
-        return Isolator(settings, HostRecordFile(self.state, boot, disk), units, lambda: self.now, processes)
+        keeper = AffinityKeeper(processes, self.set_affinity)
+        return Isolator(settings, HostRecordFile(self.state, boot, disk), units, lambda: self.now, processes, keeper)
 
 
 class ScriptedIrqbalance:

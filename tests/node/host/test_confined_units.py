@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import re
-import shutil
 from dataclasses import replace
 
 import pytest
@@ -225,31 +224,6 @@ def test_no_cgroup_leaves_its_cpuset_or_gets_an_exclusive_cpu_that_it_does_not_n
             assert name.count("/") < 2 or now == (own - exclusive or own)
     isolator.apply(DesiredIsolation())
     assert host.values() == before
-
-
-@pytest.mark.parametrize(("release", "expected"), [("6.1.0", ["5", "0-2", "0-1"]), ("6.2.0", ["", "", "0-1,3-7"])])
-def test_cpu_affinity_becomes_the_cpuset_if_the_kernel_would_reset_it(host, release, expected):
-    host.put("proc/sys/kernel/osrelease", release)
-    host.put("etc/systemd/system.conf", "[Manager]\nCPUAffinity=0-2")
-    host.unit("aff.service", "CPUAffinity=5")
-    for name in (AFF, "init.scope"):
-        host.cgroup(name)
-    isolate(host, "2")
-    assert [host.read(f"{host.cgroups}/{name}/cpuset.cpus") for name in (AFF, CRON, "init.scope")] == expected
-    shutil.rmtree(host.cgroups / AFF)
-    host.cgroup(AFF)  # restarted
-    assert isolate(host, "2").written == []
-    host.isolator().apply(DesiredIsolation())
-    assert cpus(host, AFF, CRON) == (["5", "0-2"] if release == "6.1.0" else ["0-7", "0-7"])
-    assert not (host.state / NAME).exists()
-
-
-def test_unit_whose_affinity_an_old_kernel_resets_is_named(host):
-    host.put("proc/sys/kernel/osrelease", "5.15.0")
-    host.unit("a.service", "CPUAffinity=5", "Slice=user.slice")
-    (host.cgroups / "user.slice/a.service").mkdir()
-    (warning,) = isolate(host, "2").parts[SERVICES].warnings
-    assert (str(warning).split()[0], warning.hint) == ("a.service", "add AllowedCPUs=5 to the unit")
 
 
 def test_unreadable_unit_file_is_not_taken_for_harmless(host):

@@ -78,7 +78,7 @@ def test_a_cpuset_of_host_isolation_that_a_program_has_saved_is_not_its_own_affi
     isolator.apply(goal("2-7", SERVICES))
     host.run(FEED, "0-1")
     host.cgroup("system.slice", "")  # as after a daemon-reload
-    assert isolator.apply(goal("2-7", SERVICES)).layout.units.confinements == ()
+    assert isolator.apply(goal("2-7", SERVICES)).layout.confinements == ()
 
 
 def test_a_process_that_moves_into_a_pod_while_it_is_read_is_ignored(host):
@@ -116,27 +116,9 @@ def test_a_service_keeps_its_cpu_through_a_restart_but_not_forever(host):
         assert (2 in CPUSet.parse(host.values()["system.slice"])) == expected, (processes, seconds)
 
 
-@pytest.mark.parametrize(
-    ("release", "processes", "cpuset", "warns"),
-    [("6.1.0", ["4"], "4", False), ("6.1.0", ["0-7", "4"], "0-1,3-7", True), ("6.2.0", ["4"], "0-1,3-7", False)],
-)
-def test_an_affinity_that_an_old_kernel_would_reset_becomes_the_cpuset_or_is_named(
-    host, release, processes, cpuset, warns
-):
-    host.put("proc/sys/kernel/osrelease", release)
-    host.run(FEED, *processes)
-    isolator = host.isolator()
-    for _ in range(2):
-        warnings = isolator.apply(goal("2", SERVICES)).parts[SERVICES].warnings
-        assert (host.values()[FEED], [each.hint for each in warnings]) == (
-            cpuset,
-            ["add AllowedCPUs=4 to the unit"] * warns,
-        )
-
-
 def test_an_allocation_sees_an_affinity_that_was_set_after_the_last_isolation_pass(host):
     isolator = host.isolator()
-    watched = isolator.apply(goal("7", SERVICES)).layout.units.confinements
+    watched = isolator.apply(goal("7", SERVICES)).layout.confinements
     units = ConfinedUnits(isolator, frozenset, lambda: watched)
     host.run(CRON, "2")
     assert units.read(BoundedCalls(), None) == ()

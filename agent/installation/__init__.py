@@ -3,6 +3,7 @@
     removal        the steps of `pinfold uninstall`, in order; start here
     pins           the files, slices and cgroups of `pinfold pin`, `pinfold exec` and `pinfold host-services`
     guards         the files that keep `systemctl stop 'pinfold*'` from stopping workloads
+    controllers    the cgroup controllers that would stay enabled after a removal
     environment    an installation in a virtual environment, made by the offline bundle or by hand
     affinities     keeps the CPU affinities of other programs meanwhile
     settings       the configuration, also if it is invalid

@@ -26,6 +26,7 @@ from agent.errors import AgentError
 from agent.file_types import exists, is_dir
 from agent.installation import pins
 from agent.installation.affinities import preserving_affinities, read_command_affinities
+from agent.installation.controllers import release_controllers
 from agent.installation.environment import COPIES, find_environment
 from agent.installation.guards import lift_guards
 from agent.installation.host import (
@@ -206,13 +207,16 @@ class Removal:
 
     def _remove_pins(self, *, keep_host_services: bool) -> Iterator[Step]:
         host, hierarchy, parent = self.host, self._open_hierarchy(), self._parent_cgroup()
+        workloads: list[PurePosixPath] = []
         groups: list[PurePosixPath] = []
         if hierarchy is not None:
-            groups = pins.find_workload_cgroups(hierarchy, parent)
-            for group in groups:
+            workloads = pins.find_workload_cgroups(hierarchy, parent)
+            groups = [*filter(hierarchy.exists, (parent, exec_slice(parent))), *workloads]
+        # First, because a later reload would apply the saved limits again, or move the services out of their slices.
+        yield from lift_guards(host, groups)
+        if hierarchy is not None:
+            for group in workloads:
                 yield Step(f"lift the limits of {group}", partial(pins.lift_limits, host, hierarchy, group))
-            groups = [*filter(hierarchy.exists, (parent, exec_slice(parent))), *groups]
-        yield from lift_guards(host, groups)  # first, because its reload must leave the services in their slices
         manifests = host.path((self.config.sources.manifests or ManifestsSource()).path)
         drop_ins = [] if keep_host_services else pins.find_host_service_drop_ins(host)
         yield from (files := [*pins.delete_pin_files(host, manifests, parent), *deletions(drop_ins, prune=1)])
@@ -287,10 +291,10 @@ class Removal:
             yield step
         if self.purge:
             yield from deletions(path for path in map(host.path, COPIES.values()) if path not in deleted)
-        if host.runs_systemd and self.keep_unit:
-            yield Step(f"release the cgroup controllers of {UNIT}", partial(_release_controllers, host))
-        elif host.runs_systemd and (self.purge or environment is not None):
-            yield Step("reload systemd", host.reload_systemd)
+        if host.runs_systemd and (self.keep_unit or self.purge or environment is not None):
+            mount, top = host.path(self.config.enforcement.cgroupRoot), exec_slice(self._parent_cgroup())
+            release = partial(release_controllers, host, mount, top, masks_unit=self.keep_unit)
+            yield Step(f"reload systemd, and release the cgroup controllers of {UNIT}", release)
         if host.path(PACKAGED_UNIT).exists():
             if not self.keep_unit:
                 self.notes.append("the Debian package stays installed; to delete it, run `apt purge pinfold`")
@@ -298,18 +302,6 @@ class Removal:
             yield Step("delete the group pinfold", _delete_group)
         elif not self.purge and host.path(CONFIG_DIRECTORY).exists():
             self.notes.append(f"{CONFIG_DIRECTORY}, your changes to the unit, and the group pinfold are kept")
-
-
-def _release_controllers(host: Host) -> None:
-    """Let systemd disable the unit's controllers now. When the package's files are gone, nothing can restore affinities."""
-    if os.path.lexists(mask := host.path(f"/run/systemd/system/{UNIT}")):
-        return
-    mask.symlink_to(os.devnull)
-    try:
-        for _ in range(2):  # systemd 252 disables them one level of the hierarchy at a time
-            host.reload_systemd()
-    finally:
-        mask.unlink()
 
 
 def _raise_failures(failed: Mapping[str, Any]) -> None:

@@ -172,7 +172,10 @@ def package_upgrade() -> Any:
     Path("/root/pinfold_newer.deb").symlink_to(JOB / "newer.deb")
     ran = [run_block(each, seconds=900) for each in guide_blocks("Upgrade the Debian package")]
     until(is_host_isolated, "host isolation")
-    return {"ran": ran, **agent(), "version": sh("dpkg-query", "-Wf", "${Version}", "pinfold")["said"]}
+    # What 'pinfold*' matches besides the agent, whose stop would end batch.service.
+    pattern = {**sh("systemctl", "stop", "pinfold*.slice", "pinfold*.scope"), "states": read_evicted_states()}
+    version = sh("dpkg-query", "-Wf", "${Version}", "pinfold")["said"]
+    return {"ran": ran, **agent(), "version": version, "pattern": pattern}
 
 
 def package_evict() -> Any:

@@ -136,6 +136,12 @@ def test_apt_upgrade_restarts_only_the_agent_and_moves_nothing(everything: Seen)
     assert changed == {"/etc/systemd/system/indexer.service.d/zz-pinfold.conf"}
 
 
+def test_a_pattern_stops_no_workload_even_if_an_earlier_release_has_pinned_it(everything: Seen) -> None:
+    seen = step(everything, "package_upgrade")
+    assert (seen["pattern"]["code"], seen["pattern"]["states"]) == (4, ["active", "active"]), seen["pattern"]
+    assert seen["workloads"] == step(everything, "package_pin")["workloads"]
+
+
 def test_service_that_0_4_0_has_pinned_cannot_start_while_it_is_evicted_after_the_upgrade(everything: Seen) -> None:
     outdated = "indexer.service could start while it is evicted"
     assert outdated in "\n".join(step(everything, "package_pin")["problems"])

@@ -39,6 +39,7 @@ list > before
 {INSTALL_BUNDLE}
 pinfold --version
 test -s /etc/systemd/system/pinfold.service
+grep -x RefuseManualStop=yes /etc/systemd/system/pinfold.slice.d/*.conf
 test -s /etc/pinfold/config.yaml
 getent group pinfold
 test -d /etc/pinfold/manifests

@@ -113,6 +113,7 @@ CHECKS = {
             "agent/daemon/host_queues/",
             "agent/installation/",
             "agent/node/slice_settings.py",
+            "agent/node/stop_guards.py",
             "agent/policy/cgroups/slice_",
             "agent/policy/host_units/",
             "docs/guides/install.md",

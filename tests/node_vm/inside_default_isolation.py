@@ -180,7 +180,8 @@ def command() -> Any:
     before, process = observe(), Process.from_pid(subprocess.Popen(["sleep", "100000"]).pid)
     call(PREPARE, **ExecRequest("job", "main", process.pid, process.started).encode())
     seen = {"before": before, "at start": affinities("plain"), **observe()}
-    sh("systemctl", "stop", scope_of("job", "main").name, "box")
+    sh("systemctl", "kill", scope_of("job", "main").name)
+    sh("systemctl", "stop", "box")
     Path("/etc/pinfold/manifests/job.json").unlink()
     pinfold("unpin", "--container", "box")
     return seen

@@ -123,7 +123,8 @@ def busy_service() -> Any:
     set_key(on=True)
     seen = {"without": without, "with": owner(), "host": host(), "status": status(), "delivered": delivered()}
     seen["noise"] = sorted(os.sched_getaffinity(noise.pid))
-    sh("systemctl", "stop", "noise.scope", procs.parent.name)
+    sh("systemctl", "kill", procs.parent.name)
+    sh("systemctl", "stop", "noise.scope")
     return {**seen, "text": sh("pinfold", "status")["said"]}
 
 
@@ -311,7 +312,7 @@ def irqbalance() -> Any:
     began = time.monotonic()
     seen["second"] = until(lambda: (found := banned()) != "7" and found, "the ban", interval=1.0)
     seen |= {"seconds": round(time.monotonic() - began, 1), "host": host(), "problems": status()["problems"]}
-    sh("systemctl", "stop", scope_of("cache", "main").name)
+    sh("systemctl", "kill", scope_of("cache", "main").name)
     call("release", apply=True)
     next(Path("/etc/pinfold/manifests").glob("cache*")).unlink()
     until(lambda: call("look") == {} and len(status()["pods"]) == 1, "the end of the pod")

@@ -155,12 +155,14 @@ def node_with_api_server(housekeeping: str = "1h") -> Iterator[APIServer]:
     Path("/var/lib/pinfold").mkdir(mode=0o700)  # the next reset removes it
     yield server
     delete_pods(server, *server.pods)
-    run("systemctl", "stop", "kubelet", "pinfold", "pinfold.slice")
+    run("systemctl", "stop", "kubelet", "pinfold")
+    shutil.rmtree("/etc/systemd/system/pinfold.slice.d", ignore_errors=True)  # it refuses the stop below
     # With this trace of a pin, the twin's `pinfold uninstall` would reload systemd.
     shutil.rmtree("/run/systemd/system.control/pinfold.slice.d", ignore_errors=True)
     set_hugepages(0, 0)
     KUBELET_UNIT.write_text(standalone)
     run("systemctl", "daemon-reload")
+    run("systemctl", "stop", "pinfold.slice")
 
 
 def wait_for_mems(group: Path, nodes: str) -> None:

@@ -121,8 +121,11 @@ def find_affinity_commands(
 
 
 def mentions_affinity_command(line: str, read_file: Callable[[str], str | None]) -> bool:
-    """Return whether a command line, or a script that it names, contains `taskset` or `numactl`. Far cheaper than a search."""
-    scripts = (read_file(path) or "" for path in _ABSOLUTE_PATH.findall(line))
+    """Return whether a command line, or a script that it runs, contains `taskset` or `numactl`. Far cheaper than a search."""
+    program = "".join(line.split()[:1])
+    runs_others = posixpath.basename(program.lstrip("@-:+!|")) in _SHELLS | _WRAPPERS
+    # Any other program's arguments name its data, which may be secret, or on a file system that hangs.
+    scripts = (read_file(path) or "" for path in _ABSOLUTE_PATH.findall(line if runs_others else program))
     return any("taskset" in text or "numactl" in text for text in (line, *scripts))
 
 

@@ -128,6 +128,7 @@ def test_an_affinity_that_cannot_be_restored_is_a_warning_until_a_retry_succeeds
         (["Environment='CPU=3' A=b", "ExecStart=/opt/start"], "3"),
         (["EnvironmentFile=-/etc/default/feed", "ExecStart=/bin/sh -c 'exec /opt/start'"], "4"),
         (["ExecStart=taskset -c 2 feed", "ExecStart=", "ExecStart=feed"], ""),
+        (["Environment=CPU=3", "ExecStart=/usr/bin/backup /opt/start"], ""),
         (["ExecStop=taskset -c 2 feed", "ExecStart=echo 'taskset"], ""),
     ],
 )

@@ -56,7 +56,7 @@ def read_move(bus: SystemdBus, service: str, origin: str, target_slice: str, siz
         lines = _read_lines(bus, unit)
         values = _read_values(bus, unit, lines, lambda setting: family_of(setting) in families)
         is_active = not is_template(name) and bus.get_unit_property(name, "Unit", "ActiveState") == "active"
-        return Unit(name, lines, values, is_active)
+        return Unit(name, lines, values, is_active, is_active and bool(_read_property(bus, name, "IPAccounting")))
 
     own_service = read_destination(service) if service else None
     return Move(left, list(map(read_destination, parents)), read_destination(target_slice), own_service, size, total)

@@ -91,8 +91,11 @@ def _format_command(move: Move, copies: _Copies, new_slice: str) -> str:
     writes, updates = [], []
     for unit in move.destinations:
         groups = list(copies.get(unit.name, ()))
-        if groups and unit.is_active:  # after a reload, systemd 257 updates a cgroup only when a property is set
-            updates.append(f"systemctl set-property --runtime {shlex.quote(unit.name)} TasksAccounting=yes")
+        if groups and unit.is_active:
+            # After a reload, systemd 257 updates a cgroup only when a property is set. This one keeps its value, and also
+            # makes systemd update the units in a slice, each of which has its own copy of the firewall.
+            unchanged = f"IPAccounting={'yes' if unit.has_ip_accounting else 'no'}"
+            updates.append(shlex.join(["systemctl", "set-property", "--runtime", unit.name, unchanged]))
         if new_slice and unit is move.service:
             groups.append(SettingGroup(unit.name, "Slice", [Line("", "Service", "Slice", new_slice)], {}))
         if groups:

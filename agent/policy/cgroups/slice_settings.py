@@ -51,6 +51,7 @@ class Unit:
     lines: Sequence[Line] = ()
     values: Mapping[str, object] = field(default_factory=dict)
     is_active: bool = False
+    has_ip_accounting: bool = False
 
     def select(self, family: str) -> SettingGroup:
         """Return the unit's settings of one family."""

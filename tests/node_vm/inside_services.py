@@ -27,6 +27,7 @@ from tests.node_vm.guest import (
     until,
 )
 from tests.node_vm.inside import manifest
+from tests.node_vm.inside_firewall import firewall
 from tests.node_vm.program import read_affinities, running_program
 
 UNITS = Path("/etc/systemd/system")
@@ -546,6 +547,7 @@ if __name__ == "__main__":
     run_steps(
         (
             install,
+            firewall,
             hand_pinned,
             manager_affinity,
             preferences,

@@ -54,6 +54,14 @@ def test_commands_print_what_the_guide_shows(everything: Seen, heading: str) -> 
     assert "not applied" not in ran["said"]
 
 
+def test_a_pinned_server_stays_behind_the_firewall_of_its_slice(everything: Seen) -> None:
+    seen = step(everything, "firewall")
+    assert (seen["rejected"]["code"], [each for each in seen["ran"] if each["code"]]) == (2, [])
+    assert seen["unpinned"] == seen["pinned"] == seen["exposed"] == ["127.0.0.1", "127.0.0.3"]
+    assert seen["cgroup"].startswith("/pinfold.slice/")
+    assert (len(seen["problems"]), seen["protected"], seen["remaining"]) == (1, ["127.0.0.1"], [])
+
+
 def test_pinning_preserves_the_user_and_sandbox_settings_of_a_service(everything: Seen) -> None:
     before, seen = step(everything, "install")["redis"], step(everything, "pin_service")
     same = ("Uid", "CapBnd", "NoNewPrivs", "Seccomp", "ActiveState")

@@ -231,7 +231,7 @@ class PodAnnotationWriter:
             elif listed.values in self._replaced.get(uid, ()):
                 self._replaced[uid].remove(listed.values)  # if it returns after the next write, the watch is not late
             else:
-                self._record_foreign_change(uid)
+                self._record_foreign_change(uid, listed)
             self._remember_pod(uid, listed)
             self._absent.discard(uid)
 
@@ -243,7 +243,7 @@ class PodAnnotationWriter:
         self._unreported = pods.keys() - self._names.keys()
         for uid, listed in pods.items():
             if uid in self._values and self._values[uid] != listed.values:
-                self._record_foreign_change(uid)
+                self._record_foreign_change(uid, listed)
             self._remember_pod(uid, listed)
         self._absent.clear()
         self._unconfirmed.clear()
@@ -345,13 +345,15 @@ class PodAnnotationWriter:
             tuple(name for key in keys if key in annotations for name in _other_field_managers(managed_fields, key)),
         )
 
-    def _record_foreign_change(self, uid: str) -> None:
+    def _record_foreign_change(self, uid: str, listed: _ListedPod) -> None:
         """Record that another program has changed the annotation. Call this before the new value is remembered.
 
         The first change is corrected at once. Further ones are corrected with a backoff, because the other program may be the
         pod's owner. With `resync_seconds` and without `force`, the agent leaves KAI-Scheduler's annotations to that program.
         """
         if uid in self._unconfirmed:  # the change may be the agent's own
+            return
+        if listed.object_uid != self._mirrors.get(uid, uid):  # the kubelet has recreated a mirror pod
             return
         self._foreign.add(uid)
         if uid in self._overwritten:  # further changes do not postpone the correction

@@ -51,3 +51,15 @@ def test_agent_that_only_observes_removes_its_own_annotations_and_leaves_those_o
         assert (cluster.pods["db"]["annotations"], cluster.placement("web")) == ({}, "the kubelet's placement")
         running.show(node)
         assert (cluster.pods["db"]["annotations"], cluster.placement("web")) == (BOTH, None)
+
+
+def test_mirror_pod_that_is_recreated_again_and_again_is_annotated_without_a_conflict():
+    cluster, node = Cluster(), small_node()
+    node.want(replace(labelled_pod(), uid=HASH, annotations={"kubernetes.io/config.source": "file"}))
+    with writing(cluster, topology=False) as running:
+        for number in range(4):
+            cluster.pods["db"] = {"uid": f"mirror-{number}", "annotations": {MIRROR: HASH}, "managers": []}
+            running.writer.observe_pod(cluster._pod_object("db"), is_deleted=False)
+            running.past += 10
+            running.show(node)
+            assert (cluster.placement("db"), running.errors) == (VALUE, [])

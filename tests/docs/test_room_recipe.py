@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -53,6 +54,7 @@ def test_node_admits_the_room_that_the_program_finds_and_no_more(policy, memory_
     is_exact = policy == "single-numa-node" or (policy != "restricted" and memory_policy == "None")
     for seed in range(4):
         draw, worker = random.Random(seed), Worker(managers)
+        worker.capacity = replace(worker.capacity, has_kubelet=True)
         for number in range(7):
             worker.show()
             memory = draw.choice(("1Gi", "6Gi", "15Gi"))

@@ -66,7 +66,8 @@ def test_occupancy_report_tracks_a_deferred_resize_until_it_is_applied(cluster):
     assert_cpu(cluster, "large", requested=large, actual=large, effective=large)
 
     def read_labels():
-        entry = next(each for each in report(cluster)["pods"].values() if each["name"] == "growing")
+        printed = json.loads(cluster.in_agent("pinfold", "occupancy", "-o", "json"))
+        entry = next(each for each in printed["pods"].values() if each["name"] == "growing")
         return entry["queue"], entry["podGroup"], entry.get("preemptible")
 
     cluster.kubectl("label", "pod", "growing", "kai.scheduler/queue=prod", "kai.scheduler/preemptibility=preemptible")

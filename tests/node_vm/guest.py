@@ -131,6 +131,12 @@ def install_unit(config: str) -> list[dict[str, Any]]:
     return ran
 
 
+def allow_slow_passes() -> None:
+    """On emulated CPUs, a pass of host isolation can take longer than the 2 s for which a start waits."""
+    module = Path("/opt/pinfold/site/agent/daemon/enforce/host_isolation.py")
+    module.write_text(module.read_text().replace("\n_WAIT_SECONDS = 2.0", "\n_WAIT_SECONDS = 50.0"))
+
+
 def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_program: bool = True) -> None:
     """Run this boot's steps until one fails, and write their results, their durations and the logs to out/.
 

@@ -14,7 +14,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, install_unit, sh, status, until
+from tests.node_vm.guest import CGROUP, JOB, allow_slow_passes, install_unit, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
 from tests.node_vm.inside_services import UNITS, call, pinfold
 
@@ -83,12 +83,6 @@ def seconds_until_left(cpus: str) -> float:
     began, (thread,) = time.monotonic(), list_threads("plain")
     until(lambda: not os.sched_getaffinity(thread) & set(CPUSet.parse(cpus)), "the others to leave", interval=0.05)
     return round(time.monotonic() - began, 2)
-
-
-def allow_slow_passes() -> None:
-    """On emulated CPUs, a pass can take longer than the 2 s for which a start waits."""
-    module = Path("/opt/pinfold/site/agent/daemon/enforce/host_isolation.py")
-    module.write_text(module.read_text().replace("\n_WAIT_SECONDS = 2.0", "\n_WAIT_SECONDS = 50.0"))
 
 
 def without_pins() -> Any:

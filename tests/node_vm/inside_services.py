@@ -17,6 +17,7 @@ from tests.node_vm.guest import (
     JOB,
     QUIET_GO,
     TIMEOUT_SECONDS,
+    allow_slow_passes,
     guide_blocks,
     install_unit,
     properties,
@@ -182,6 +183,7 @@ def slice_of(name: str) -> Path:
 
 def install() -> Any:
     install_unit((JOB / "systemd/config.yaml").read_text())
+    allow_slow_passes()
     (UNITS / "worker@.service").write_text(WORKER_UNIT)
     (UNITS / "labourer@.service").symlink_to("worker@.service")
     (UNITS / "own.service").write_text("[Service]\nCPUAffinity=0\nExecStart=/bin/sleep 1\n")
@@ -214,6 +216,8 @@ def hand_pinned() -> Any:
     pinfold("unpin", "--container", "probe")
     seen["kernel"] = sorted(process(pid)["Cpus_allowed_list"] for pid in pids)
     sh("systemctl", "stop", "feed", "direct")
+    for name in ("feed", "direct"):  # later pins would still avoid their CPUs
+        (UNITS / f"{name}.service").unlink()
     return seen
 
 

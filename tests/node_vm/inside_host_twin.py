@@ -78,13 +78,14 @@ def host_installed() -> Any:
 def host_pinned() -> Any:
     """Three CPUs fit only into the NUMA node that two of the services use."""
     ran = [sh("pinfold", "pin", "pinned", "--cpu", "3", "--memory", "64Mi"), restart("pinned.service")]
+    until(lambda: status()["hostIsolation"]["cpus"] and is_host_isolated(), "the other services to leave")
     return {**snapshot(*ran), "exclusive": status()["pods"][0]["containers"][0]["cpus"]}
 
 
 def host_isolated() -> Any:
     Path("/etc/pinfold/config.d/isolation.yaml").write_text("enforcement: {hostIsolation: true}\n")
     done = run_block("systemctl kill --signal=HUP --kill-who=main pinfold")
-    until(lambda: status()["hostIsolation"]["parts"] and is_host_isolated(), "host isolation")
+    until(lambda: "interrupts" in status()["hostIsolation"]["parts"] and is_host_isolated(), "host isolation")
     return snapshot(done)
 
 

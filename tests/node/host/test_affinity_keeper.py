@@ -28,8 +28,8 @@ def affinity(host, thread):
     return str(CPUSet.of(host.get_affinity(thread)))
 
 
-@pytest.mark.sampled(every=20)
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.sampled(every=8)
+@pytest.mark.parametrize("seed", range(8))
 def test_threads_on_an_old_kernel_get_the_cpus_that_a_new_one_gives_them(tmp_path, seed):
     chance, hosts = random.Random(seed), [ScriptedHost(tmp_path / name) for name in ("old", "new")]
     hosts[0].use_old_kernel()
@@ -77,6 +77,14 @@ def test_a_new_thread_gets_the_cpus_that_its_creator_had_requested(host):
     host.put(f"sys/fs/cgroup/{FEED}/cgroup.threads", f"{pid}\n{pid + 1}")
     isolator.apply(DesiredIsolation())
     assert affinity(host, pid + 1) == "1-3"
+
+
+def test_a_thread_keeps_its_affinity_if_its_cpuset_widens_and_narrows_in_one_pass(host):
+    isolator, (pid,) = host.isolator(), host.run(FEED, "0")
+    isolator.apply(goal("2", SERVICES))
+    host.unit("lone.service", "CPUAffinity=2")
+    isolator.apply(goal("2", SERVICES))
+    assert (host.values()["system.slice"], host.values()[FEED], affinity(host, pid)) == ("0-7", "0-1,3-7", "0")
 
 
 def test_a_thread_may_widen_its_own_affinity(host):

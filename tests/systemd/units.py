@@ -69,7 +69,7 @@ def main() -> None:
     subprocess.run(["systemctl", "daemon-reload"], check=True)
     seen["after reload"] = [unit_properties(unit) for unit in (pod.name, scope.name)]
     seen["refusals"] = refusals(bus, scope.name, pod.name, child.pid)
-    bus.stop(pod.name)
+    bus.stop_own_slice(pod.name)
     seen["ended"] = child.wait(30)
     seen["left"] = not wait_until(lambda: not any(Path("/run/systemd/transient").iterdir()))
     print(json.dumps(seen))

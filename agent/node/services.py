@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
@@ -20,11 +20,18 @@ from agent.node.cgroups.limits import describe_unit_remedy, read_unit_limits
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.cgroups.usage import read_resident_memory
 from agent.node.cgroups.v2 import subtract_cache
-from agent.node.slice_settings import UnitFileError, read_move, read_unpinned_slice
+from agent.node.slice_settings import UnitFileError, list_running_units, read_move, read_unpinned_slice
 from agent.policy.cgroups.limits import MEMORY_HIGH, MEMORY_LIMIT, MEMORY_MAX, Size, format_limits, lower_limits
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.slice_copies import advise_on_loss
-from agent.policy.cgroups.slice_settings import find_lost, format_settings, grows_beyond_limit, list_inherited
+from agent.policy.cgroups.slice_settings import (
+    Move,
+    SettingGroup,
+    find_lost,
+    format_settings,
+    grows_beyond_limit,
+    list_inherited,
+)
 from agent.policy.cgroups.systemd_units import NO_SETS, properties_of
 from agent.policy.discovery import hugepages_name
 from agent.policy.go_text import print_bytes
@@ -279,7 +286,7 @@ def check_inherited_settings(
         return list(_describe_losses_of_container(bus, target_slice, size, total))
     move = read_move(bus, service, read_unpinned_slice(bus, service, target_slice), target_slice, size, total)
     if lost := find_lost(move):
-        remedy = advise_on_loss(move, lost)
+        remedy = _advise_on_loss(bus, move, lost)
         if earlier is None or grows_beyond_limit(lost, earlier, size):
             raise ServiceError(f"with this pin, {service} would lose {format_settings(lost)}", hint=remedy)
         return [f"Warning: with its pin, {service} loses {format_settings(lost)}; {remedy}"]
@@ -297,19 +304,24 @@ def find_lost_settings(bus: SystemdBus, pod: Pod, target_slice: str, total: Size
         move = read_move(
             bus, service, read_unpinned_slice(bus, service, target_slice), target_slice, Size.of([pod]), total
         )
+        if not (lost := find_lost(move)):
+            return None
+        remedy = _advise_on_loss(bus, move, lost)
     except (SystemdError, UnitFileError) as error:
         return advise(f"the settings that {service} inherits are not checked: {error}", error.hint, pods=pods)
-    if not (lost := find_lost(move)):
-        return None
     files = dict.fromkeys(line.path for group in lost for line in group.lines)
-    finding = f"with its pin, {service} loses {format_settings(lost)}"
-    return advise(finding, advise_on_loss(move, lost), pods=pods, files=files)
+    return advise(f"with its pin, {service} loses {format_settings(lost)}", remedy, pods=pods, files=files)
+
+
+def _advise_on_loss(bus: SystemdBus, move: Move, lost: Sequence[SettingGroup]) -> str:
+    return advise_on_loss(move, lost, {unit.name: list_running_units(bus, unit.name) for unit in move.destinations})
 
 
 def _describe_losses_of_container(bus: SystemdBus, target_slice: str, size: Size, total: Size) -> Iterator[str]:
     for origin, engines in _ENGINE_SLICES.items():
         if lost := find_lost(move := read_move(bus, "", origin, target_slice, size, total)):
-            yield f"Warning: in this pin, a workload of {engines} loses {format_settings(lost)}; {advise_on_loss(move, lost)}"
+            remedy = _advise_on_loss(bus, move, lost)
+            yield f"Warning: in this pin, a workload of {engines} loses {format_settings(lost)}; {remedy}"
 
 
 def remove_slice_limits(bus: SystemdBus, slice_name: str) -> None:

@@ -54,12 +54,20 @@ def read_move(bus: SystemdBus, service: str, origin: str, target_slice: str, siz
             return Unit(name)
         unit = loadable_unit(name)
         lines = _read_lines(bus, unit)
-        values = _read_values(bus, unit, lines, lambda setting: family_of(setting) in families)
-        is_active = not is_template(name) and bus.get_unit_property(name, "Unit", "ActiveState") == "active"
-        return Unit(name, lines, values, is_active, is_active and bool(_read_property(bus, name, "IPAccounting")))
+        return Unit(name, lines, _read_values(bus, unit, lines, lambda setting: family_of(setting) in families))
 
     own_service = read_destination(service) if service else None
     return Move(left, list(map(read_destination, parents)), read_destination(target_slice), own_service, size, total)
+
+
+def list_running_units(bus: SystemdBus, unit: str) -> list[str]:
+    """Return a unit, a template's instances, or a slice and the units in it, if they are active. Raises SystemdError."""
+    if is_template(unit):
+        return bus.list_active_units(unit.replace("@", "@*"))
+    if bus.get_unit_property(unit, "Unit", "ActiveState") not in ("active", "activating", "reloading"):
+        return []
+    members = bus.get_unit_property(unit, "Unit", "RequiredBy") if unit.endswith(".slice") else []
+    return [unit, *(name for member in sorted(members) for name in list_running_units(bus, member))]
 
 
 def _read_left_slice(bus: SystemdBus, name: str) -> Unit:

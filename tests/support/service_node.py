@@ -38,15 +38,7 @@ PID = 1 << 23  # above every pid_max, so it has no threads to inspect
 UNSET = dict.fromkeys(("CPUAffinity", "AllowedCPUs", "AllowedMemoryNodes", "NUMAMask"), b"")
 INFINITY = (1 << 64) - 1
 UNLIMITED = dict.fromkeys(("CPUQuotaPerSecUSec", "MemoryMax", "MemoryHigh", "MemoryLimit"), INFINITY)
-ANY_UNIT = {
-    **UNSET,
-    **UNLIMITED,
-    "IPAccounting": False,
-    "FragmentPath": "",
-    "DropInPaths": [],
-    "Accept": False,
-    "Triggers": [],
-}
+ANY_UNIT = {**UNSET, **UNLIMITED, "FragmentPath": "", "DropInPaths": [], "Accept": False, "Triggers": []}
 SERVICE = {
     **ANY_UNIT,
     "CPUSchedulingPolicy": os.SCHED_OTHER,

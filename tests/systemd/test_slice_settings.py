@@ -45,6 +45,7 @@ def test_later_setting_is_a_problem_in_status_and_doctor_until_the_hint_is_run(r
     for text in (seen["status"], seen["doctor"], seen["resized"]):
         assert "with its pin, web.service loses IPAddress" in text
     assert (len(seen["before"]), seen["after"]) == (2, [])
+    assert "pinfold-pin.web.slice web.service; do systemctl set-property" in seen["before"][0]  # for systemd 257
     assert seen["allowed"] == "10.0.0.0/8 11.0.0.0/8 127.0.0.0/8 ::1/128"
 
 

@@ -27,9 +27,10 @@ _CONFLICTS_WITH_PINS = re.compile(r"(Startup)?Allowed(CPUs|MemoryNodes)|DisableC
 _DROP_IN = "zz-inherited.conf"  # it applies after the administrator's drop-ins, and before that of `pinfold pin`
 
 _Copies = Mapping[str, Sequence[SettingGroup]]  # by the unit that gets them
+_Running = Mapping[str, Sequence[str]]  # by each of `Move.destinations`: that unit and those in it, if they are active
 
 
-def advise_on_loss(move: Move, lost: Sequence[SettingGroup]) -> str:
+def advise_on_loss(move: Move, lost: Sequence[SettingGroup], running: _Running) -> str:
     """Return a remedy with one command after which nothing is lost. It also says what else the command does."""
     copies, impossible = _plan_copies(move, lost)
     clauses, new_slice = [], ""
@@ -42,7 +43,7 @@ def advise_on_loss(move: Move, lost: Sequence[SettingGroup]) -> str:
         new_slice = slices[slices.index(outermost) - 1]
         purpose = f"to take the service out of {outermost} instead, even while it is not pinned"
     if copies or new_slice:
-        clauses.append(f"{purpose}, run `{_format_command(move, copies, new_slice)}`")
+        clauses.append(f"{purpose}, run `{_format_command(move, copies, new_slice, running)}`")
     replaced = [unit.select(group.family) for unit in move.destinations for group in copies.get(unit.name, ())]
     if replaced := [group for group in replaced if not _is_copy(group)]:
         clauses.append(f"that replaces {format_settings(replaced)}")
@@ -87,20 +88,25 @@ def _is_copy(group: SettingGroup) -> bool:
     return all(line.path.endswith(_DROP_IN) for line in group.lines)
 
 
-def _format_command(move: Move, copies: _Copies, new_slice: str) -> str:
-    writes, updates = [], []
+def _format_command(move: Move, copies: _Copies, new_slice: str, running: _Running) -> str:
+    commands = []
+    outdated: list[str] = []
     for unit in move.destinations:
         groups = list(copies.get(unit.name, ()))
-        if groups and unit.is_active:
-            # After a reload, systemd 257 updates a cgroup only when a property is set. This one keeps its value, and also
-            # makes systemd update the units in a slice, each of which has its own copy of the firewall.
-            unchanged = f"IPAccounting={'yes' if unit.has_ip_accounting else 'no'}"
-            updates.append(shlex.join(["systemctl", "set-property", "--runtime", unit.name, unchanged]))
+        # The kernel applies a slice's settings to its units, except for the address lists, which each unit has for itself.
+        if any(group.family == "IPAddress" or unit is move.service for group in groups):
+            outdated += running[unit.name]
+        elif groups:
+            outdated += [name for name in running[unit.name] if name == unit.name]
         if new_slice and unit is move.service:
             groups.append(SettingGroup(unit.name, "Slice", [Line("", "Service", "Slice", new_slice)], {}))
         if groups:
-            writes.append(_format_write(unit, groups, is_own_slice=unit is move.own_slice))
-    return " && ".join([*writes, "systemctl daemon-reload", *updates])
+            commands.append(_format_write(unit, groups, is_own_slice=unit is move.own_slice))
+    commands.append("systemctl daemon-reload")
+    if outdated:  # after a reload, systemd 257 updates a unit's cgroup only once one of that unit's properties is set
+        names = shlex.join(dict.fromkeys(outdated))
+        commands.append(f'for u in {names}; do systemctl set-property --runtime "$u" TasksAccounting=yes; done')
+    return " && ".join(commands)
 
 
 def _format_write(unit: Unit, groups: Sequence[SettingGroup], *, is_own_slice: bool) -> str:

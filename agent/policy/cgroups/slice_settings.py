@@ -50,8 +50,6 @@ class Unit:
     name: str
     lines: Sequence[Line] = ()
     values: Mapping[str, object] = field(default_factory=dict)
-    is_active: bool = False
-    has_ip_accounting: bool = False
 
     def select(self, family: str) -> SettingGroup:
         """Return the unit's settings of one family."""

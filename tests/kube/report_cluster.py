@@ -36,6 +36,7 @@ class Cluster:
         self.topologies: dict[str, Any] = {}
         self.requests: list[tuple[str, str]] = []
         self.fail = 0
+        self._failing = threading.Lock()  # the writer has two threads
         self.topology_owner = ""
         self.created = 0
         self.answers = threading.Event()  # cleared: requests wait
@@ -68,9 +69,10 @@ class Cluster:
     def answer(self, method: str, path: str, query: dict[str, str], body: Any) -> tuple[int, Any]:
         self.requests.append((method, path))
         self.answers.wait(5)
-        if self.fail:
-            self.fail -= 1
-            return 503, {"message": "not now"}
+        with self._failing:
+            if self.fail:
+                self.fail -= 1
+                return 503, {"message": "not now"}
         if method == "GET" and path.startswith("/api/v1/nodes/"):
             return (200, {"metadata": {"uid": "node-uid"}}) if self.nodes_readable else (403, {"message": "forbidden"})
         if path.startswith(TOPOLOGIES) and not self.topologies_known:

@@ -276,7 +276,7 @@ def test_missing_crd_delays_topology_object_but_not_annotations() -> None:
     cluster.topologies_known = False
     with writing(cluster) as running:
         running.writer.submit(report_of(node))
-        wait_until(lambda: cluster.placement("db") == VALUE, lambda: running.errors)
+        wait_until(lambda: running.errors and cluster.placement("db") == VALUE, lambda: running.errors)
         assert "install the NodeResourceTopology CRD" in running.errors[0].hint
         assert not running.done
         cluster.topologies_known = True

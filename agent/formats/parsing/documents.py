@@ -2,8 +2,9 @@
 
 A file is split into documents first, so that an invalid document does not affect the others. Scalars are resolved
 as in Kubernetes: YAML 1.1 as go-yaml parses it (sigs.k8s.io/yaml), where `yes` is a boolean, 010 is eight and a
-date is a string. Tags that construct objects are rejected. A duplicate key is an error, because one of the values
-would be lost silently. So is an invisible character in a key or in indentation (`agent.formats.parsing.invisible`).
+date is a string. As there, a merge key (`<<`) replaces the keys before it. Tags that construct objects are rejected.
+A duplicate key is an error, because one of the values would be lost silently. So is an invisible character in a key or
+in indentation (`agent.formats.parsing.invisible`).
 """
 
 from __future__ import annotations
@@ -420,7 +421,7 @@ class _UnfinishedCollection:
     is_mapping: bool
     mapping: dict[str, Value] = field(default_factory=dict)
     items: list[Value] = field(default_factory=list)
-    merged: list[_ParsedValue] = field(default_factory=list)  # values of `<<`
+    merged_keys: set[str] = field(default_factory=set)  # those in `mapping` that only a `<<` has set
     key: str | None = None  # the key whose value comes next
     key_merges: bool = False
     size: int = 1
@@ -477,7 +478,8 @@ class _YamlValueBuilder:
             )
         elif isinstance(event, yaml.CollectionEndEvent):
             done = self._open.pop()
-            self._add_to_parent(_finish_yaml_collection(done, line), done.anchor, line)
+            value = done.mapping if done.is_mapping else done.items
+            self._add_to_parent(_ParsedValue(value, done.lines, done.size, done.depth), done.anchor, line)
         elif isinstance(event, yaml.AliasEvent):
             if event.anchor not in self._anchors:
                 raise DocumentError(line, f"alias *{event.anchor} is undefined or recursive")
@@ -505,7 +507,7 @@ class _YamlValueBuilder:
                 parent.lines.members[str(len(parent.items))] = child.lines
             parent.items.append(child.value)
         elif parent.key_merges:
-            parent.merged.append(child)
+            _merge_mappings(parent, child.value, line)
             parent.key, parent.key_merges = None, False
         elif parent.key is not None:
             if not self._stream_items:
@@ -523,24 +525,24 @@ def _set_current_mapping_key(
 ) -> None:
     key = event.value
     parent.key = key
-    parent.key_merges = key == "<<" and event.implicit[0]
-    if not allow_duplicate_keys and (key in parent.mapping or (parent.key_merges and parent.merged)):
+    parent.key_merges = key == "<<" and (event.implicit[0] or event.tag == _TAG + "merge")  # yq writes that tag
+    if key in parent.merged_keys:
+        parent.merged_keys.remove(key)
+    elif not allow_duplicate_keys and not parent.key_merges and key in parent.mapping:
         first = parent.lines.members.get(key)
         where = f", first defined in line {first.line}" if first is not None else ""
         raise DuplicateKeyError(line, f"duplicate key {key[:80]!r}{where}")
 
 
-def _finish_yaml_collection(collection: _UnfinishedCollection, line: int) -> _ParsedValue:
-    if not collection.is_mapping:
-        return _ParsedValue(collection.items, collection.lines, collection.size, collection.depth)
-    for part in collection.merged:  # explicit keys win, then the first merged mapping that has the key
-        sources = [part.value] if isinstance(part.value, Mapping) else part.value
-        if not isinstance(sources, list) or not all(isinstance(each, Mapping) for each in sources):
+def _merge_mappings(parent: _UnfinishedCollection, value: Value, line: int) -> None:
+    """Apply a merge key as go-yaml does: it replaces the keys before it, and the first mapping of a list wins."""
+    for source in reversed(value if isinstance(value, list) else [value]):
+        if not isinstance(source, Mapping):
             raise DocumentError(line, "the merge key << can merge only mappings")
-        for source in sources:
-            if isinstance(source, Mapping):
-                collection.mapping = {**source, **collection.mapping}
-    return _ParsedValue(collection.mapping, collection.lines, collection.size, collection.depth)
+        parent.merged_keys |= source.keys() - parent.mapping.keys()
+        for key in source.keys() & parent.lines.members.keys():
+            parent.lines.members[key] = Lines(line)
+        parent.mapping.update(source)
 
 
 def _check_yaml_tag(event: yaml.ScalarEvent | yaml.CollectionStartEvent, line: int) -> None:

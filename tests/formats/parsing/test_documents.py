@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from contextlib import suppress
 
 import pytest
@@ -21,6 +22,7 @@ from agent.formats.parsing.documents import (
     read_yaml_objects,
     split_documents,
 )
+from tests.e2e import packages
 
 
 def parse_error(text: str) -> DocumentError:
@@ -106,15 +108,39 @@ def test_yaml_keys_are_always_parsed_as_strings() -> None:
     assert read_yaml("{1: a, yes: b, on: c, '': d}").value == {"1": "a", "yes": "b", "on": "c", "": "d"}
 
 
-def test_explicit_keys_override_keys_merged_from_anchors() -> None:
-    text = (
-        "base: &b {cpu: 1, memory: 2}\nmore: &m {cpu: 9, disk: 3}\na:\n  <<: *b\n  cpu: 5\nc: {<<: [*b, *m]}\nd: *b\n"
-    )
-    value = read_yaml(text).value
-    assert isinstance(value, dict)
-    assert value["a"] == {"cpu": 5, "memory": 2}
-    assert value["c"] == {"cpu": 1, "memory": 2, "disk": 3}
-    assert value["d"] == {"cpu": 1, "memory": 2}
+ANCHORS = "a: &a {cpu: 2, memory: 1}\nb: &b {cpu: 9, disk: 3}\nc: &c {cpu: 6, <<: *b}\n"
+MERGES = {
+    "{cpu: 4, <<: *a}": {"cpu": 2, "memory": 1},
+    "{<<: *a, cpu: 4}": {"cpu": 4, "memory": 1},
+    "{<<: [*a, *b]}": {"cpu": 2, "memory": 1, "disk": 3},
+    "{<<: [*b, *a]}": {"cpu": 9, "memory": 1, "disk": 3},
+    "{cpu: 4, <<: [*a, *b], disk: 7}": {"cpu": 2, "memory": 1, "disk": 7},
+    "{<<: *a, <<: *b}": {"cpu": 9, "memory": 1, "disk": 3},
+    "{<<: *a, cpu: 4, <<: *b}": {"cpu": 9, "memory": 1, "disk": 3},
+    "{<<: [*c, *a]}": {"cpu": 9, "memory": 1, "disk": 3},
+    "{<<: {cpu: 5, <<: *a}, memory: 8}": {"cpu": 2, "memory": 8},
+    "{cpu: 4, !!merge <<: *a}": {"cpu": 2, "memory": 1},
+    "{cpu: 4, '<<': *a}": {"cpu": 4, "<<": {"cpu": 2, "memory": 1}},
+    "{cpu: 4, <<: []}": {"cpu": 4},
+}
+
+
+@pytest.mark.parametrize("text", MERGES)
+def test_merge_key_replaces_the_keys_before_it(text: str) -> None:
+    assert read_yaml(f"{ANCHORS}merged: {text}").value["merged"] == MERGES[text]
+
+
+@pytest.mark.real
+def test_kubectl_reads_merge_keys_in_the_same_way() -> None:
+    items = "".join(f"- {text}\n" for text in MERGES)
+    manifest = f"apiVersion: example.com/v1\nkind: Merges\n{ANCHORS}merged:\n{items}"
+    command = [packages.kubernetes() / "kubectl", "patch", "--local", "--type=merge", "-p{}", "-f-", "-ojson"]
+    printed = subprocess.check_output([*command, "--kubeconfig=/dev/null"], input=manifest, text=True)
+    assert json.loads(printed) == read_yaml(manifest).value
+
+
+def test_key_that_a_merge_replaces_has_the_line_of_the_merge() -> None:
+    assert read_yaml(f"{ANCHORS}merged:\n  cpu: 4\n  <<: *a\n").lines.find("merged.cpu") == 6
 
 
 def _alias_bomb(levels: int) -> str:
@@ -132,7 +158,8 @@ def _yaml_nested_through_aliases() -> str:
     ("text", "line", "why"),
     [
         pytest.param("a: 1\nb: 2\na: 3", 3, "duplicate key 'a'", id="a key twice"),
-        pytest.param("a: {<<: {b: 1}, <<: {c: 1}}", 1, "duplicate key", id="a merge twice"),
+        pytest.param("a: {b: 1, <<: {b: 2}, b: 3}", 1, "duplicate key", id="a key twice around a merge"),
+        pytest.param("a: {<<: {b: 1}, b: 2, b: 3}", 1, "duplicate key", id="a key twice after a merge"),
         pytest.param("a: {<<: 1}", 1, "can merge only mappings", id="merge of a non-mapping"),
         pytest.param("a: {<<: [1]}", 1, "can merge only mappings", id="merge of a list of non-mappings"),
         pytest.param("a: 1\n? [b]\n: 2", 2, "a key must be a string", id="a list as key"),

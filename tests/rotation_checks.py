@@ -388,7 +388,10 @@ CHECKS = {
         ),
     ),
     "kubectl-plugin": Check(
-        "10", 2, "cluster", ("agent/kube/reports.py", "agent/kubectl/", "tests/e2e/test_kubectl_plugin.py")
+        "10",
+        3,
+        "cluster",
+        ("agent/fleet/pinned_size.py", "agent/kube/reports.py", "agent/kubectl/", "tests/e2e/test_kubectl_plugin.py"),
     ),
     "manifests": Check(
         "10",

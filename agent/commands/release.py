@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -35,9 +35,9 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
     """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
 
     If the agent is running, it applies the changes and keeps its state, so that `pinfold pause --off` can pin the pods again.
-    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself.
-    Evicted services are started. The exit status is 1 if a cgroup could not be written. To remove pinfold and its pins from
-    a host, use `pinfold uninstall`.
+    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself,
+    and its annotations of pods. Evicted services are started. The exit status is 1 if a cgroup could not be written.
+    To remove pinfold and its pins from a host, use `pinfold uninstall`.
 
     With --config, the command acts on that file's agent, unless --socket or PINFOLD_SOCKET names another.
 
@@ -76,12 +76,11 @@ def _start_evicted_units(result: Mapping[str, Any], directory: Path, *, apply: b
     try:
         plan = services.give_back() if apply else services.plan()
     except EvictionsFileError as error:
-        return {**result, "warnings": [*result.get("warnings", ()), f"{error}; start any evicted services yourself"]}
+        return _add_warnings(result, [f"{error}; start any evicted services yourself"])
     except AgentError as error:
         return {**result, "failed": {**result["failed"], "evicted services": str(error)}}
     if plan.cancelled:
-        warning = f"not started, because {CANCEL_REASON}: {', '.join(plan.cancelled)}"
-        result = {**result, "warnings": [*result.get("warnings", ()), warning]}
+        result = _add_warnings(result, [f"not started, because {CANCEL_REASON}: {', '.join(plan.cancelled)}"])
     return {**result, "started": list(plan.starts)} if plan.starts else result
 
 
@@ -89,6 +88,7 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     """Unpin the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
     # import lazily, because these modules are needed only if no agent is running
     from agent.config.load import load
+    from agent.daemon.leaving import withdraw_pod_annotations
     from agent.migration.unpin import unpin_node
     from agent.node.state.direct_access import read_state
     from agent.node.state.mode import Mode, ModeFile
@@ -100,10 +100,16 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     with suppress(BadInputError):
         state = read_state(directory)
     if not apply or not is_dir(directory):
-        return _start_evicted_units(unpin_node(values, state, apply=apply), directory, apply=False)
+        result = _start_evicted_units(unpin_node(values, state, apply=apply), directory, apply=False)
+        return _add_warnings(result, withdraw_pod_annotations(values) if apply else ())
     with StateStore(directory):  # lock the state, so that no agent starts in the meantime
         ModeFile(directory / file_names.MODE).save_from_cli(Mode.RELEASED)
-        return _start_evicted_units(unpin_node(values, state, apply=True), directory, apply=True)
+        result = _start_evicted_units(unpin_node(values, state, apply=True), directory, apply=True)
+        return _add_warnings(result, withdraw_pod_annotations(values))
+
+
+def _add_warnings(result: Mapping[str, Any], warnings: Sequence[str]) -> Mapping[str, Any]:
+    return {**result, "warnings": [*result.get("warnings", ()), *warnings]} if warnings else result
 
 
 def format_release_result(result: Mapping[str, Any]) -> Iterator[str]:

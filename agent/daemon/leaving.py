@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.enforce.backends import probe_systemd
+from agent.errors import AgentError
+from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.state import State
 from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
@@ -20,6 +22,7 @@ from agent.node.cgroups.systemd import SystemdBus
 from agent.policy.cgroups.names import KubepodsCgroup
 from agent.process.bounded_calls import BoundedCalls
 from agent.setup.kubelet.settings import kubelet_cgroup_root
+from agent.setup.sources import node_name, resolve_apiserver_connection
 
 if TYPE_CHECKING:
     from agent.node.cgroups.runtime import CRIClient
@@ -102,3 +105,20 @@ def _describe_remaining(remaining: Remaining, state: State, *, for_static_kubele
         cause = f"an in-place resize may restore the old cpuset, which could not be replaced ({remaining.error})"
         warnings.append(f"{cause}; {restart}: {list_names(remaining.failed)}")
     return warnings
+
+
+def withdraw_pod_annotations(config: Config) -> list[str]:
+    """Remove the annotations that call the node's pods pinned, because no agent will correct them. Return any warning."""
+    if config.reports.kubernetes is None:
+        return []
+    from agent.kube.cleanup import remove_pod_annotations
+    from agent.kube.client import HTTPClient
+
+    node = node_name(config)
+    errors: list[AgentError] = []
+    try:
+        list(remove_pod_annotations(HTTPClient(resolve_apiserver_connection(config)), node, errors.append))
+    except AgentError as error:
+        errors.append(error)
+    remedy = f"kubectl annotate pods --all-namespaces --field-selector spec.nodeName={node} {STATUS_ANNOTATION}-"
+    return [f"pods may still be annotated as pinned ({error}); run `{remedy}`" for error in errors[:1]]

@@ -31,7 +31,7 @@ from agent.daemon.exit_reason import record_start
 from agent.daemon.features import Feature
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
-from agent.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+from agent.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets, withdraw_pod_annotations
 from agent.daemon.loop import Daemon
 from agent.daemon.memory_holds import start_memory_holder
 from agent.daemon.observe.confined_units import ConfinedUnits
@@ -63,6 +63,7 @@ from agent.node.state import file_names
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.last_failure import clear_failure
+from agent.node.state.mode import Mode
 from agent.node.state.store import StateStore
 from agent.policy.dry_run.replacement import describe_replacement_without_eviction
 from agent.policy.host_isolation import workload_cgroups
@@ -174,6 +175,7 @@ def run(
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
         show_pods_to_writer(feeds, senders)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
+        stack.callback(_withdraw_annotations_if_released, config, state_manager)  # once the senders have stopped
 
         def get_starting_pods() -> frozenset[str]:
             return gate.reported.created if gate is not None else frozenset()
@@ -294,6 +296,13 @@ def run(
         on_started()
         daemon.run()
     log_event(_log, logging.INFO, "stopped; all pins stay")
+
+
+def _withdraw_annotations_if_released(config: Config, state_manager: StateManager) -> None:
+    """An agent that is stopped right after a release may not have rewritten the annotations of its pods yet."""
+    if state_manager.mode is Mode.RELEASED:
+        for warning in withdraw_pod_annotations(config):
+            log_event(_log, logging.WARNING, "report not delivered", target="kubernetes", error=warning)
 
 
 def _find_restart_endpoint(config: Config, kubelet: Kubelet, state_manager: StateManager) -> str:

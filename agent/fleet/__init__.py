@@ -12,7 +12,7 @@ This package is the pure half of the kubectl plugin and of the scheduler extende
 | publish.py | builds these annotations from the agent's state |
 | nodes.py | a node's health and free resources, from its Node, NodeResourceTopology object and agent pod |
 | pods.py | whether a pod is pinned, from the Pod and the health of its node |
-| pinned_size.py | whether the size in a pod's spec is pinned, from the Pod alone |
+| pinned_size.py | whether a pod's running containers are pinned at the size in its spec, from the Pod alone |
 | workloads.py | pod templates and their scheduling constraints |
 | estimate.py | approximate admission inputs for agents that publish only zones |
 | fit.py | runs the agent's admission logic for a workload on each node |

@@ -12,10 +12,11 @@ from functools import lru_cache
 
 from agent.errors import BadInputError
 from agent.fleet.nodes import AGENT_LABEL, AgentHealth, FleetNode
+from agent.fleet.pinned_size import describe_unverified_start
 from agent.fleet.status import AgentMode, PodPinning, PodState, decode_pod_status
 from agent.formats.parsing.fields import Field, FieldError
 from agent.formats.parsing.json_text import compact
-from agent.formats.workloads.node_pods import MIRROR
+from agent.formats.workloads.node_pods import MIRROR, container_id
 from agent.formats.workloads.pods import JSONObject, decode_pod
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import QOSClass
@@ -63,6 +64,8 @@ def _determine_pinning_status(pod_object: Field, node: FleetNode | None) -> PodP
         # the agent updates the node's annotation first, so the pod's annotation may be outdated
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
+        if restart := describe_unverified_start(reported, _read_running_ids(status)):
+            return PodPinning(PodState.UNKNOWN, restart)
         return reported
     if (reported is None or reported.state is PodState.SHARED) and (
         shared := _why_pod_uses_shared_pool(_pod_resources_cache_key(pod_object))
@@ -76,6 +79,13 @@ def _determine_pinning_status(pod_object: Field, node: FleetNode | None) -> PodP
         PodState.UNKNOWN,
         f"the agent is {node.health} ({node.reason}){_format_last_reported_status(pod_object, reported)}",
     )
+
+
+def _read_running_ids(status: Field) -> dict[str, str]:
+    """Return the IDs of the running containers by name. Decoding whole pods would be too slow for a cluster."""
+    statuses = (*status.get("initContainerStatuses").elements(), *status.get("containerStatuses").elements())
+    running = (each for each in statuses if each.get("state").get("running").value is not None)
+    return {each.get("name").text(): container_id(each.get("containerID").text()) for each in running}
 
 
 def _is_own_pod(metadata: Field, node: FleetNode) -> bool:

@@ -22,7 +22,8 @@ from agent.fleet.status import (
 from agent.model.cpuset import CPUSet, node_mask, union
 from agent.model.derived import IncrementalCache, reuse_equal_values
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
-from agent.model.pod import MEMORY, Pod, QOSClass, ResourceList
+from agent.model.plurals import format_cpus
+from agent.model.pod import MEMORY, ContainerKind, Pod, QOSClass, ResourceList
 from agent.model.problems import ProblemKind
 from agent.model.state import Grants, PodPhase, PodRecord, State, nodes_of
 from agent.policy.admission.placements import placements
@@ -67,6 +68,7 @@ class StatusBuilder:
         self._in_pod = in_pod
         self._namespace = namespace
         self._verdicts: Mapping[str, Mapping[str, ContainerVerdict]] = {}
+        self._checked: Mapping[str, object] = {}
         self._late_starts: Mapping[str, object] = {}
         self._pinnings: IncrementalCache[str, PodPinning | None] = IncrementalCache()
         self._texts: IncrementalCache[str, str | None] = IncrementalCache()
@@ -80,12 +82,14 @@ class StatusBuilder:
         total_requests: the sum of the requests of all pods.
         """
         self._verdicts = reuse_equal_values(self._verdicts, agent_status.verification.by_pod)
+        self._checked = reuse_equal_values(self._checked, agent_status.verification.checked)
         self._late_starts = reuse_equal_values(self._late_starts, agent_status.late_starts)
         pinnings = self._pinnings.update(
             lambda uid: _build_pod_status_if_needed(state.pods[uid], state.grants, managers, agent_status),
             state.pods,
             *state.grants.allocation_maps,
             self._verdicts,
+            self._checked,
             agent_status.misaligned,
             self._late_starts,
             agent_status.widened,
@@ -178,16 +182,22 @@ def _build_pinning_status(
         return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
     mark = add_mark(record, agent_status.widened.get(pod.uid)).degraded
     degraded = mark.message if mark is not None else ""
+    unknown = format_container_reasons(verdicts, EnforcementStatus.UNKNOWN)
+    is_complete = has_allocation and not degraded and not unknown
+    verified = agent_status.verification.checked.get(pod.uid) if is_complete else None
     no_cpus = ""
     if not allocation.cpus:
         no_cpus = str(main_sharing_reason(pod, find_sharing_reasons(pod, managers, (record, grants))) or "")
         if wants_cpus:
-            return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
+            return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus, verified=verified)
         if not has_allocation:
             return PodPinning(PodState.SHARED, no_cpus)
-    if unknown := format_container_reasons(verdicts, EnforcementStatus.UNKNOWN):
+    if unknown:
         return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
     if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
+        if record.phase is not PodPhase.ADMITTED and not degraded and _is_only_for_init_containers(allocation, pod):
+            reason = f"only an init container has whole CPUs, and the pod keeps {format_cpus(allocation.cpus)} for it"
+            return replace(allocation, state=PodState.SHARED, reason=reason)
         return replace(
             allocation, state=PodState.PENDING, reason="none of the containers with exclusive resources is running"
         )
@@ -200,9 +210,13 @@ def _build_pinning_status(
         describe_unpinned_start(agent_status.late_starts.get(pod.uid, ()), pod),
         misaligned.message if misaligned is not None else "",
     )
-    return replace(
-        allocation, state=PodState.DEGRADED if degraded else PodState.PINNED, reason="; ".join(filter(None, notes))
-    )
+    state = PodState.DEGRADED if degraded else PodState.PINNED
+    return replace(allocation, state=state, reason="; ".join(filter(None, notes)), verified=verified)
+
+
+def _is_only_for_init_containers(allocation: PodPinning, pod: Pod) -> bool:
+    pinned = {each.name for each in allocation.containers if each.cpus or each.memory_nodes}
+    return all(each.kind is ContainerKind.INIT for each in pod.containers if each.name in pinned)
 
 
 def _describe_pod_allocation(

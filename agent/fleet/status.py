@@ -15,8 +15,10 @@ from agent.formats.parsing.fields import Field, FieldError
 from agent.formats.parsing.json_text import compact
 from agent.formats.stored.state import decode_set
 from agent.model.cpuset import CPUSet
+from agent.policy.cgroups.verification import CheckedPod
 
 SCHEMA = 1
+POD_SCHEMA = 2  # 1 lacks `verified`
 _E = TypeVar("_E", bound=StrEnum)
 
 
@@ -67,6 +69,7 @@ class PodPinning:
     containers: tuple[ContainerPinning, ...] = ()
     is_pod_level: bool = False  # whether it has a pod-level allocation
     memory_bytes: int = 0  # of that allocation, without hugepages
+    verified: CheckedPod | None = None  # set if its running containers have all the CPUs and memory that the node pins
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,13 +120,24 @@ def encode_pod_status(uid: str, pinning: PodPinning) -> str:
 
     The value includes the pod UID, so that readers ignore the annotation if it is copied to another pod.
     """
-    return compact({"schema": SCHEMA, "uid": uid, **encode_pinning(pinning)})
+    status = {"schema": POD_SCHEMA, "uid": uid, **encode_pinning(pinning)}
+    if (verified := pinning.verified) is not None:
+        container_ids = dict(sorted(verified.container_ids.items()))
+        status["verified"] = {"generation": verified.generation, "containerIDs": container_ids}
+    return compact(status)
 
 
 def decode_pod_status(annotation: str, uid: str) -> PodPinning | None:
     """Decode a pod's status annotation. Return None if it was written for another pod. Raises FieldError."""
-    root = parse_annotation(annotation)
+    root = parse_annotation(annotation, POD_SCHEMA)
     return _decode_pinning(root) if root["uid"].text() == uid else None
+
+
+def _decode_verified(verified: Field) -> CheckedPod | None:
+    if verified.value is None:
+        return None
+    container_ids = {name: each.text() for name, each in verified["containerIDs"].entries()}
+    return CheckedPod(verified["generation"].count(), container_ids)
 
 
 def _decode_memory_bytes(parent: Field) -> int:
@@ -156,6 +170,7 @@ def _decode_pinning(root: Field) -> PodPinning:
         tuple(containers),
         bool(root.get("podLevel").boolean()),
         _decode_memory_bytes(root),
+        _decode_verified(root.get("verified")),
     )
 
 

@@ -20,6 +20,7 @@ from typing import Any
 from agent.config.schema import Config, DevicePluginSection, ManifestsSource, PodsSourceSection
 from agent.daemon.enforce.backends import parse_parent_cgroup_path
 from agent.daemon.enforce.host_isolation import restore_host
+from agent.daemon.leaving import withdraw_pod_annotations
 from agent.daemon.observe.confined_units import read_confined_units
 from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError
@@ -202,7 +203,7 @@ class Removal:
 
     def _unpin_containers(self, config: Config, state: State) -> None:
         result = unpin_cgroups(config, state, apply=True)
-        self.notes.extend(result.get("warnings", ()))
+        self.notes.extend([*result.get("warnings", ()), *withdraw_pod_annotations(config)])
         _raise_failures(result["failed"])
 
     def _remove_pins(self, *, keep_host_services: bool) -> Iterator[Step]:

@@ -11,6 +11,7 @@ from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import decode_json
 from agent.kube.paged_list import Object, list_items
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, encode_body, is_pod_update_denied
+from agent.model.occupancy import STATUS_ANNOTATION
 
 AGENTS = "app.kubernetes.io/name=pinfold"
 DEVICE_PLUGINS = "app.kubernetes.io/name=pinfold-device-plugin"
@@ -142,10 +143,17 @@ def remove_node_reports(
         server, "DELETE", path, {}, "application/json"
     ):
         yield f"NodeResourceTopology {node}"
+    yield from remove_pod_annotations(server, node, on_denied)
+
+
+def remove_pod_annotations(server: HTTPClient, node: str, on_denied: Callable[[StatusError], None]) -> Iterator[str]:
+    """Delete only the pod annotations; see `remove_node_reports`."""
     for pod in list(list_items(server, "/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})):
         metadata = pod["metadata"]
         own = [fields.get("f:metadata", {}).get("f:annotations", {}) for fields in _fields_managed_by_pinfold(pod)]
         keys = [field.removeprefix("f:") for written in own for field in written if field.startswith("f:")]
+        if STATUS_ANNOTATION in (metadata.get("annotations") or {}) and STATUS_ANNOTATION not in keys:
+            keys.append(STATUS_ANNOTATION)  # `kubectl pinfold wait` believes it, even if its field manager is lost
         path = f"/api/v1/namespaces/{quote(metadata['namespace'])}/pods/{quote(metadata['name'])}"
         patch = {"metadata": {"annotations": dict.fromkeys(keys)}}
         try:

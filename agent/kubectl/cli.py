@@ -37,7 +37,6 @@ from agent.fleet.output import (
     build_pod_output,
     format_fit_summary,
 )
-from agent.fleet.pinned_size import find_obstacle
 from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
@@ -46,6 +45,7 @@ from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import DecodedTemplateFile
 from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
 from agent.kubectl.printer import FORMATS, Printer
+from agent.kubectl.waiting import PodWaiter
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -66,7 +66,7 @@ _KUBECTL_FLAGS = {
     **dict.fromkeys(("certificate-authority", "client-certificate", "client-key", "tls-server-name"), ("", "")),
     **dict.fromkeys(("cache-dir", "kuberc", "vmodule", "log-flush-frequency", "profile", "profile-output"), ("", "")),
 }
-_POLL_SECONDS = 0.5
+_POD_KINDS = ("pod", "pods", "po")
 _KUBECTL_SWITCHES = ("insecure-skip-tls-verify", "disable-compression", "match-server-version", "warnings-as-errors")
 
 
@@ -278,7 +278,7 @@ def pods(
       kubectl pinfold pods
       kubectl pinfold pods -A --status Unplaced --status NotApplied
     """
-    printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "pod", "pods", "po")
+    printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, *_POD_KINDS)
     if names and all_namespaces:
         raise click.UsageError("a pod cannot be retrieved by name across all namespaces")
     namespace = "" if all_namespaces else session.namespace or session.kubectl.namespace
@@ -350,7 +350,8 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
 
 
 @cli.command()
-@click.argument("name")
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@_selector_option("pods")
 @click.option(
     "--for",
     "resource",
@@ -364,32 +365,52 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
 )
 @_add_global_options
 @click.pass_obj
-def wait(session: Session, name: str, resource: str, timeout: str) -> None:
-    """Wait until the size in a pod's spec is pinned, for example after a resize.
+def wait(session: Session, names: tuple[str, ...], selector: str, resource: str, timeout: str) -> None:
+    """Wait until pods are pinned at the sizes in their specs, for example after a resize.
 
-    The exit status is 0 only if the kubelet has applied that size, and the node's agent has verified it in the kernel.
-    The command needs only permission to list the pods of the namespace.
+    The exit status is 0 only if the kubelet has applied those sizes, and the agents have verified the running containers in
+    the kernel. The command needs permission to list the pods of the namespace, and watches them if it may.
 
     \b
     Examples:
       kubectl pinfold wait db
-      kubectl pinfold wait web --for memory --timeout 2m
+      kubectl pinfold wait -l app=web --for memory --timeout 2m
     """
     if (seconds := duration(timeout)) is None:
         raise click.BadParameter(f"{timeout!r} is not a duration; write 30s or 2m", param_hint="--timeout")
     deadline = time.monotonic() + seconds
-    (name,) = _strip_kind_prefix([name], "pod", "pods", "po")
+    names = _parse_pod_names(names, selector)
     namespace = session.namespace or session.kubectl.namespace
-    while True:
-        found = list(session.kubectl.list(PODS, namespace=namespace, field_selector=f"metadata.name={name}"))
-        _raise_if_not_found([name], map(decode_object_name, found), "pods", f" in namespace {namespace}")
-        obstacle = find_obstacle(found[0], needs_cpus=resource == "cpus")
+    obstacles = PodWaiter(
+        kubectl=session.kubectl,
+        namespace=namespace,
+        names=names,
+        selector=selector,
+        needs_cpus=resource == "cpus",
+        deadline=deadline,
+    ).wait()
+    _raise_if_not_found(names, obstacles, "pods", f" in namespace {namespace}")
+    if not obstacles:
+        raise NotFoundError(f"no unfinished pod matches {selector} in namespace {namespace}")
+    failures = []
+    for name, obstacle in obstacles.items():
         if obstacle is None:
             print_line(f"pod/{name} pinned")
-            return
-        if obstacle.is_final or time.monotonic() >= deadline:
-            raise NotPinnedError(f"pod {namespace}/{name} is not pinned at its requested size: {obstacle.reason}")
-        time.sleep(_POLL_SECONDS)
+        else:
+            failures.append(f"pod {namespace}/{name} is not pinned at its requested size: {obstacle.reason}")
+    if failures:
+        raise NotPinnedError("; ".join(failures))
+
+
+def _parse_pod_names(arguments: Sequence[str], selector: str) -> tuple[str, ...]:
+    """Accept what `kubectl wait` does: `db`, `pod/db`, `pod db` and `pod -l app=db`. Raises UsageError."""
+    has_kind = bool(arguments) and arguments[0] in _POD_KINDS and (len(arguments) > 1 or bool(selector))
+    names = tuple(dict.fromkeys(_strip_kind_prefix(arguments[has_kind:], *_POD_KINDS)))
+    if other := next((name for name in names if "/" in name), ""):
+        raise click.UsageError(f"{other} is not a pod; select a workload's pods by their labels, as in -l app=db")
+    if bool(names) == bool(selector):
+        raise click.UsageError("specify either the names of pods, or a selector with -l")
+    return names
 
 
 def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:

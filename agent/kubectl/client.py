@@ -10,18 +10,21 @@ import codecs
 import json
 import os
 import re
+import selectors
 import shutil
 import subprocess
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cached_property
+from math import ceil
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
 from agent.commands.output import print_document
 from agent.errors import AgentError, BadInputError
-from agent.formats.protocols.pagination import read_pages
+from agent.formats.protocols.pagination import Page, read_pages
 from agent.formats.served.node_resource_topology import API_VERSION, PLURAL
 from agent.model.safe_text import visible
 
@@ -29,6 +32,15 @@ _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
 _ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")
 _SERVER_PATH_FIXED_MINOR = 34  # the first minor version whose `get --raw` keeps the path of the server URL
 _KLOG_LINE = re.compile(r"[IWE]\d{4} \d\d:\d\d:\d\d")
+_SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+# `--raw` rejects these flags, so their defaults in a kuberc are overridden. The rest of that file stays in effect.
+_RAW_FLAGS = ("--output=", "--selector=", "--watch=false", "--watch-only=false", "--output-watch-events=false")
+_PASSING_REASONS = ("InternalError", "ServiceUnavailable", "ServerTimeout", "Timeout", "TooManyRequests", "Expired")
+# A server error without a reason, such as a change of etcd's leader, or a connection that fails
+_PASSING_MESSAGE = re.compile(
+    r"^Error from server: |^The connection to the server|dial tcp|\bEOF\b|connection reset|http2: |stream error"
+    r"|[Tt]imeout exceeded|deadline exceeded|handshake timeout"
+)
 
 
 class KubectlError(AgentError):
@@ -39,6 +51,14 @@ class KubectlError(AgentError):
 
 class ForbiddenError(KubectlError):
     """The API server denied a request because the user lacks an RBAC permission."""
+
+
+class PassingError(KubectlError):
+    """The API server is unreachable or overloaded, so the same request may succeed later."""
+
+
+class WatchRefusedError(KubectlError):
+    """The user may not watch a resource type, or the server does not answer with events."""
 
 
 class MissingCRDError(KubectlError):
@@ -61,6 +81,16 @@ PODS = Resource("pods", "/api/v1", "pods")
 TOPOLOGIES = Resource(f"{PLURAL}.{API_VERSION.partition('/')[0]}", f"/apis/{API_VERSION}", PLURAL)
 
 
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The objects that a list or a watch asks for."""
+
+    resource: Resource
+    namespace: str = ""  # "" for all namespaces
+    labels: str = ""
+    fields: str = ""
+
+
 class Kubectl:
     """A client that reads from one cluster by running kubectl.
 
@@ -74,8 +104,8 @@ class Kubectl:
 
     @cached_property
     def namespace(self) -> str:
-        """The namespace of the kubeconfig's context."""
-        return str(self._kubeconfig_context.get("namespace") or "default")
+        """The namespace that kubectl would use: that of the kubeconfig's context, or else that of the pod in which it runs."""
+        return str(self._kubeconfig_context.get("namespace") or _find_own_namespace() or "default")
 
     def list(
         self, resource: Resource, *, namespace: str = "", label_selector: str = "", field_selector: str = ""
@@ -84,20 +114,56 @@ class Kubectl:
 
         namespace: "" for all namespaces.
         """
-        scope = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
-        path = f"{self._server_path_prefix}{resource.group_path}{scope}/{resource.plural}"
-        query = {"labelSelector": label_selector, "fieldSelector": field_selector, "limit": self._chunk_size}
+        for page in self._read_pages(Selection(resource, namespace, label_selector, field_selector)):
+            yield from page["items"]
 
-        def get(parameters: Mapping[str, str]) -> dict[str, Any]:
+    def list_with_version(self, selection: Selection) -> tuple[Sequence[dict[str, Any]], str]:
+        """Return the objects, and the resourceVersion from which a watch continues. Raises AgentError."""
+        pages = [*self._read_pages(selection)]
+        version = (pages[-1].get("metadata") or {}).get("resourceVersion") or ""
+        return [each for page in pages for each in page["items"]], version
+
+    def watch(
+        self, selection: Selection, version: str, count_seconds_left: Callable[[], float]
+    ) -> Generator[tuple[bool, dict[str, Any]], None, None]:
+        """Yield whether each changed object was deleted, and the object, until the server or the time ends the watch.
+
+        Raises WatchRefusedError, or another KubectlError.
+        """
+        seconds = ceil(count_seconds_left()) + 1  # this also ends kubectl if the plugin is killed
+        query = {"watch": "true", "resourceVersion": version, "timeoutSeconds": str(seconds)}
+        arguments = [*self._build_request(selection, query), *self._format_flags()]
+        rest = b""
+        try:
+            with closing(_stream_kubectl(arguments, self._shows_log, count_seconds_left)) as chunks:
+                for chunk in chunks:
+                    *lines, rest = (rest + chunk).split(b"\n")
+                    yield from map(_decode_event, lines)
+        except KubectlError as error:
+            if _split_status(error)[0] in ("Forbidden", "MethodNotAllowed"):
+                raise WatchRefusedError(str(error)) from error
+            raise
+        if rest and count_seconds_left() > 0:
+            yield _decode_event(rest)
+
+    def _read_pages(self, selection: Selection) -> Iterator[Page]:
+        def get(query: Mapping[str, str]) -> dict[str, Any]:
             try:
-                return _parse_json_object(self._run("get", "--raw", f"{path}?{urlencode(parameters)}"))
+                page = _parse_json_object(self._run(*self._build_request(selection, query)))
             except KubectlError as error:
-                raise _translate_list_error(error, resource, namespace) from error
+                raise _translate_list_error(error, selection.resource, selection.namespace) from error
+            if not isinstance(page.get("items"), list):
+                raise KubectlError(f"cannot list {selection.resource.name}: the response is not a list")
+            return page
 
-        for page in read_pages(get, {key: str(each) for key, each in query.items() if each}):
-            if not isinstance(items := page.get("items"), list):
-                raise KubectlError(f"cannot list {resource.name}: the response is not a list")
-            yield from items
+        return read_pages(get, {"limit": str(self._chunk_size)} if self._chunk_size else {})
+
+    def _build_request(self, selection: Selection, query: Mapping[str, str]) -> Sequence[str]:
+        """Return kubectl's arguments for a request about these objects."""
+        scope = f"/namespaces/{quote(selection.namespace, safe='')}" if selection.namespace else ""
+        path = f"{self._server_path_prefix}{selection.resource.group_path}{scope}/{selection.resource.plural}"
+        query = {"labelSelector": selection.labels, "fieldSelector": selection.fields, **query}
+        return ["get", "--raw", f"{path}?{urlencode({key: each for key, each in query.items() if each})}", *_RAW_FLAGS]
 
     @cached_property
     def _kubeconfig(self) -> Mapping[str, Any]:
@@ -132,47 +198,95 @@ class Kubectl:
     def _get_flag_value(self, flag_name: str) -> str:
         return (self._flags.get(flag_name) or [""])[-1]
 
+    @property
+    def _shows_log(self) -> bool:
+        return bool(self._get_flag_value("v"))
+
+    def _format_flags(self) -> Sequence[str]:
+        return [f"--{name}={value}" for name, values in self._flags.items() for value in values]
+
     def _run(self, *arguments: str) -> bytes:
-        flags = [f"--{name}={value}" for name, values in self._flags.items() for value in values]
-        return run_kubectl([*arguments, *flags], show_log=bool(self._get_flag_value("v")))
+        return run_kubectl([*arguments, *self._format_flags()], show_log=self._shows_log)
+
+
+def _find_own_namespace() -> str:
+    """Return the namespace of the pod in which the plugin runs, as client-go's inClusterClientConfig does; "" outside a pod."""
+    has_server = os.environ.get("KUBERNETES_SERVICE_HOST") and os.environ.get("KUBERNETES_SERVICE_PORT")
+    with suppress(OSError):
+        if has_server and (_SERVICE_ACCOUNT / "token").is_file():
+            return os.environ.get("POD_NAMESPACE") or (_SERVICE_ACCOUNT / "namespace").read_text("utf-8").strip()
+    return ""
 
 
 def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
     """Run kubectl and return its output. Raises KubectlError with kubectl's message if it fails.
 
-    Standard error is forwarded, because a credential plugin may prompt the user to log in.
-
     show_log: also forward kubectl's log lines.
     """
+    return b"".join(_stream_kubectl(arguments, show_log, lambda: None))
+
+
+def _stream_kubectl(
+    arguments: Sequence[str], show_log: bool, count_seconds_left: Callable[[], float | None]
+) -> Generator[bytes, None, None]:
+    """Yield kubectl's output as it arrives. kubectl is stopped when no time is left, or the generator is closed."""
     program = shutil.which(os.environ.get("KUBECTL_PATH") or "kubectl")
     if program is None:
         raise KubectlError("kubectl was not found", hint="install kubectl, or add its directory to PATH")
+    errors = _StderrForwarder(show_log=show_log)
     with (
-        tempfile.TemporaryFile() as output,
-        subprocess.Popen([program, *arguments], stdout=output, stderr=subprocess.PIPE) as process,
+        subprocess.Popen([program, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process,
+        selectors.DefaultSelector() as pipes,
     ):
-        assert process.stderr is not None
-        message = _forward_stderr(process.stderr.fileno(), show_log=show_log)
-        if process.wait():
-            raise KubectlError(message.removeprefix("error: ") or f"kubectl exited with status {process.returncode}")
-        output.seek(0)
-        return output.read()
+        for pipe in filter(None, (process.stdout, process.stderr)):
+            pipes.register(pipe, selectors.EVENT_READ)
+        try:
+            while pipes.get_map():
+                seconds = count_seconds_left()
+                if seconds is not None and seconds <= 0:
+                    return
+                for key, _ in pipes.select(seconds):
+                    if not (data := os.read(key.fd, 1 << 20)):
+                        pipes.unregister(key.fileobj)
+                    elif key.fileobj is process.stdout:
+                        yield data
+                    else:
+                        errors.forward(data)
+            if process.wait():
+                message = " ".join(errors.message.split()).removeprefix("error: ")
+                raise KubectlError(message or f"kubectl exited with status {process.returncode}")
+        finally:
+            process.kill()
 
 
-def _forward_stderr(descriptor: int, *, show_log: bool) -> str:
-    """Forward kubectl's standard error as it arrives, including prompts without a newline.
+class _StderrForwarder:
+    """Forwards kubectl's standard error, including prompts without a newline: a credential plugin may ask the user to log in.
 
-    kubectl's final error message is returned to the caller instead of being forwarded.
+    kubectl's final error is kept in `message` instead.
     """
-    message, decoder = "", codecs.getincrementaldecoder("utf-8")("replace")
-    while data := os.read(descriptor, 1 << 16):
-        for line in decoder.decode(data).splitlines(keepends=True):
+
+    def __init__(self, *, show_log: bool) -> None:
+        self.message = ""
+        self._show_log = show_log
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+
+    def forward(self, data: bytes) -> None:
+        for line in self._decoder.decode(data).splitlines(keepends=True):
             is_log = _KLOG_LINE.match(line) is not None
-            if not is_log and (message or line.startswith(_ERROR_PREFIXES)):
-                message += line
-            elif show_log or not is_log:
+            if not is_log and (self.message or line.startswith(_ERROR_PREFIXES)):
+                self.message += line
+            elif self._show_log or not is_log:
                 print_document(visible(line, lines=True), end_line=False, err=True)
-    return " ".join(message.split())
+
+
+def _decode_event(line: bytes) -> tuple[bool, dict[str, Any]]:
+    match _parse_json_object(line):
+        case {"type": "ADDED" | "MODIFIED" | "DELETED" as kind, "object": dict(changed)}:
+            return kind == "DELETED", changed
+        case {"type": "ERROR"}:  # usually, the resourceVersion has expired
+            raise KubectlError("the API server has ended the watch")
+        case _:
+            raise WatchRefusedError("the response is not a watch event")
 
 
 def _parse_json_object(data: bytes) -> dict[str, Any]:
@@ -185,9 +299,14 @@ def _parse_json_object(data: bytes) -> dict[str, Any]:
     return value
 
 
+def _split_status(error: KubectlError) -> tuple[str, str]:
+    """Return the reason and the message of the server's Status. kubectl prints both, and exits with 1 for every error."""
+    status = _STATUS.match(str(error))
+    return (status[1], status[2]) if status else ("", str(error))
+
+
 def _translate_list_error(error: KubectlError, resource: Resource, namespace: str) -> AgentError:
-    status = _STATUS.match(str(error))  # kubectl prints the reason, and exits with 1 for every error
-    reason, message = status.groups() if status else ("", str(error))
+    reason, message = _split_status(error)
     text = f"cannot list {resource.name}: {message}"
     if reason == "Forbidden":
         where = f"in namespace {namespace}" if namespace else "at the cluster scope"
@@ -199,4 +318,6 @@ def _translate_list_error(error: KubectlError, resource: Resource, namespace: st
         return MissingCRDError(f"the cluster has no CustomResourceDefinition {resource.name} in version v1alpha2")
     if reason == "BadRequest":
         return BadInputError(text, hint="check the selectors")
+    if reason in _PASSING_REASONS or (not reason and _PASSING_MESSAGE.search(message)):
+        return PassingError(text)
     return KubectlError(text, hint=error.hint)

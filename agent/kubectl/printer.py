@@ -118,6 +118,7 @@ def _render_with_kubectl(value: Mapping[str, Any], output_format: str) -> str:
         arguments = [
             "patch",
             "--local",
+            "--dry-run=none",  # a kuberc may have another default, which `--local` rejects
             f"--kubeconfig={os.devnull}",
             "--type=merge",
             f"--filename={empty}",

@@ -11,11 +11,12 @@ from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
 from agent.config.load import load
 from agent.formats.stored.state import encode
 from agent.kube.cleanup import DEVICE_PLUGINS
+from agent.model.occupancy import STATUS_ANNOTATION
 from agent.node.state.last_failure import LastFailure, save_failure
 from agent.policy.host_isolation import IsolationTarget
 from tests.kube.servers import served
 from tests.node.host.scripted_host import ScriptedHost, goal
-from tests.support.agents import TWO_SOCKETS
+from tests.support.agents import TWO_SOCKETS, running
 from tests.support.states import small_state
 
 DAEMONSETS, PODS = "/apis/apps/v1/daemonsets", "/api/v1/pods"
@@ -95,6 +96,38 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
         ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),
     ]
     assert {path.name for path in state.iterdir()} == {"decisions.jsonl", "report_epoch"}
+
+
+@pytest.mark.parametrize(("mode", "code"), [("--apply", 200), ("--plan", 200), ("--apply", 503)])
+def test_release_without_an_agent_removes_the_annotations_that_call_pods_pinned(state, capsys, mode, code):
+    pods = [make_object("theirs", manager="exporter"), make_object("ours", annotations={STATUS_ANNOTATION: "{}"})]
+    with served(lambda asked, to: to.json({"items": pods}, code)) as server:
+        path = state.parent / "config.yaml"
+        path.write_text(
+            f"{{node: {{root: {TWO_SOCKETS}, name: n1}}, state: {{directory: {state}}}, enforcement: {{backend: none}},"
+            f" control: {{socket: {state.parent}/control.sock}}, sources: {{apiserver: {{url: '{server.url}'}}}},"
+            " reports: {kubernetes: {status: true}}}"
+        )
+        with pytest.raises(SystemExit) as ended:
+            main(["release", mode, "--config", str(path)])
+    removal = ("/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {STATUS_ANNOTATION: None}}})
+    is_removed = (mode, code) == ("--apply", 200)
+    assert [(each.path, each.body) for each in server.asked if each.method != "GET"] == [removal] * is_removed
+    assert ended.value.code == 0
+    assert ("spec.nodeName=n1 pinfold.dev/status-`" in capsys.readouterr().out) == (code == 503)
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_agent_that_stops_removes_the_annotations_only_after_a_release(tmp_path, is_released):
+    pod = make_object("db", annotations={STATUS_ANNOTATION: "{}"})
+    listed = {"kind": "PodList", "metadata": {"resourceVersion": "1"}, "items": [pod]}
+    with served(lambda asked, to: to.json(listed)) as server:
+        reports = {"kubernetes": {"nodeResourceTopology": False, "events": False}}
+        with running(tmp_path, sources={"apiserver": {"url": server.url}}, reports=reports) as agent:
+            agent.control.call("release", {"apply": is_released})
+            assert agent.stop() == 0
+    removal = {"metadata": {"annotations": {STATUS_ANNOTATION: None}}}
+    assert [each.body for each in server.asked if each.method == "PATCH"] == [removal] * is_released
 
 
 def test_doctor_reports_no_crash_of_an_agent_that_is_uninstalled(cleanup, state, tmp_path):

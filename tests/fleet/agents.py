@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from hashlib import sha256
 from typing import Any
 
 from agent.daemon.publish.report import Reporter
@@ -12,10 +13,10 @@ from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, encode_heartbea
 from agent.formats.served.node_resource_topology import encode_node_resource_topology
 from agent.formats.workloads.pods import encode_pod
 from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
-from agent.model.pod import Pod
+from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import State
-from agent.policy.cgroups.verification import APPLIED, NodeVerification
+from agent.policy.cgroups.verification import APPLIED, CheckedPod, NodeVerification
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.occupancy import NodeIdentity
@@ -35,6 +36,10 @@ SELECTOR = "app.kubernetes.io/name=pinfold"
 def small(**config: Any) -> Managers:
     """Return a machine with CPUs 0-3 and 4-7 on two NUMA nodes of 64 GiB each. CPU 0 and 1 GiB are reserved."""
     return node(regular(8, numa=2), **{"memory_policy": "Static", "topology_policy": "single-numa-node", **config})
+
+
+def list_container_ids(pod: Pod) -> dict[str, str]:
+    return {each.name: sha256(f"{pod.uid}/{each.name}".encode()).hexdigest() for each in pod.containers}
 
 
 class Worker:
@@ -75,8 +80,10 @@ class Worker:
     def show(self, **view: Any) -> None:
         """Publish the agent's state, with these fields of its status overridden."""
         applied = {pod.uid: {each.name: APPLIED for each in pod.containers} for pod in self.pods.values()}
+        checked = {pod.uid: CheckedPod(pod.generation, list_container_ids(pod)) for pod in self.pods.values()}
+        verification = NodeVerification(applied, checked=checked)
         stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
-        view = {"verification": NodeVerification(applied), "report_stamp": stamp, "devices": self.devices, **view}
+        view = {"verification": verification, "report_stamp": stamp, "devices": self.devices, **view}
         self._reporter.update(
             NodeView(state=self.state, managers=self.managers, capacity=self.capacity, **view), (), 0.0
         )
@@ -100,6 +107,18 @@ class Worker:
         if text := status.pods.get(self.pods[name].uid):
             document["metadata"]["annotations"] = {STATUS_ANNOTATION: text}
         return document
+
+    def running_pod(self, name: str) -> dict[str, Any]:
+        """Return the Pod object with the status of a kubelet that has applied its spec, and has run its init containers."""
+        pod, document = self.pods[name], self.pod(name)
+        conditions = [{"type": each, "status": "True"} for each in ("Ready", "ContainersReady")]
+        status = {"phase": "Running", "observedGeneration": pod.generation, "conditions": conditions}
+        for container, found in zip(pod.containers, list_container_ids(pod).values(), strict=True):
+            state = {"terminated": {"exitCode": 0}} if container.kind is ContainerKind.INIT else {"running": {}}
+            key = "containerStatuses" if container.kind is ContainerKind.APP else "initContainerStatuses"
+            entry = {"name": container.name, "containerID": f"containerd://{found}", "state": state}
+            status.setdefault(key, []).append(entry)
+        return document | {"status": status}
 
     def node(
         self, labels: dict[str, str] | None = None, allocatable: dict[str, str] | None = None, **spec: Any

@@ -14,6 +14,7 @@ from agent.formats.served.heartbeat import Heartbeat
 from agent.formats.workloads.node_pods import MIRROR
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.policy.cgroups.verification import APPLIED, ContainerVerdict, EnforcementStatus, NodeVerification
+from agent.policy.reconcile.decide import start_container
 from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small
 from tests.support.nodes import PODS_ON, named
 from tests.support.pods import app, guaranteed, init, sized
@@ -97,6 +98,18 @@ def test_pod_is_pending_while_a_non_exclusive_init_container_runs() -> None:
     assert pod_table_row(worker, "db")["STATUS"] == "Pending"
 
 
+def test_started_pod_whose_init_container_had_exclusive_cpus_is_shared() -> None:
+    sizes = "cpu=1 memory=1Gi"
+    worker = Worker(small(memory_policy="None"), named("db", init(sizes, sizes), guaranteed("500m")))
+    worker.show(verification=NodeVerification())
+    assert pod_table_row(worker, "db")["STATUS"] == "Pending"
+    worker.state = start_container(worker.state, "db", "app", worker.managers)
+    worker.show(verification=NodeVerification({"db": {"app": APPLIED}}))
+    found = pod_table_row(worker, "db")
+    assert (found["STATUS"], found["CPUS"]) == ("Shared", "1")
+    assert "the pod keeps CPU 1" in found["REASON"]
+
+
 @pytest.mark.parametrize(
     ("config", "containers", "status", "reason"),
     [
@@ -153,6 +166,14 @@ def test_released_node_status_overrides_a_stale_pod_annotation() -> None:
     before = worker.pod("db")
     worker.show(**RELEASED)
     assert row(before, worker.node_view())["STATUS"] == "NotPinned"
+
+
+def test_restarted_container_is_not_pinned_until_the_agent_has_reported_it() -> None:
+    worker = Worker(small(), DB)
+    pod = worker.running_pod("db")
+    assert row(pod, worker.node_view())["STATUS"] == "Pinned"
+    pod["status"]["containerStatuses"][0]["containerID"] = f"containerd://{'0' * 64}"
+    assert row(pod, worker.node_view())["STATUS"] == "Unknown"
 
 
 def test_invalid_or_missing_annotation_gives_unknown_status() -> None:

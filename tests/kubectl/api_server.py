@@ -9,19 +9,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import yaml
 
 from tests.kube.servers import Answer, Asked, certificate, served
 
-_DISCOVERY = {  # enough for `kubectl get nodes`
+_DISCOVERY = {  # enough for `kubectl get nodes` and `kubectl get pods`
     "/api": {"kind": "APIVersions", "versions": ["v1"]},
     "/apis": {"kind": "APIGroupList", "groups": []},
     "/api/v1": {
         "kind": "APIResourceList",
         "groupVersion": "v1",
-        "resources": [{"name": "nodes", "kind": "Node", "verbs": ["list"]}],
+        "resources": [
+            {"name": "nodes", "kind": "Node", "verbs": ["list"]},
+            {"name": "pods", "kind": "Pod", "namespaced": True, "verbs": ["list"]},
+        ],
     },
 }
 
@@ -32,19 +36,27 @@ class APIServer:
 
     objects: the objects to serve, by plural resource name.
     prefix: prepended to all paths, as behind a proxy.
+    failures: the Status with which each of the next requests fails.
+    events: what the watches send, in order. None ends a watch.
     """
 
     objects: dict[str, list[dict[str, Any]]]
     forbidden: set[str] = field(default_factory=set)  # request paths that return 403
     prefix: str = ""
     requests: list[Asked] = field(default_factory=list)
+    failures: list[dict[str, Any]] = field(default_factory=list)
+    events: SimpleQueue[dict[str, Any] | None] = field(default_factory=SimpleQueue)
+    may_watch: bool = True
 
     def answer(self, asked: Asked, to: Answer) -> None:
         self.requests.append(asked)
         *scope, plural = asked.path.split("/")
         if asked.path in _DISCOVERY:
             to.json(_DISCOVERY[asked.path], Content_Type="application/json")
-        elif asked.path in self.forbidden:
+        elif self.failures:
+            status = {"apiVersion": "v1", "kind": "Status", "status": "Failure"} | self.failures.pop(0)
+            to.json(status, status["code"], Content_Type="application/json")
+        elif asked.path in self.forbidden or ("watch" in asked.query and not self.may_watch):
             status = {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "Forbidden", "code": 403}
             to.json(
                 status | {"message": f'{plural} is forbidden: User "dev" cannot list it'},
@@ -53,12 +65,17 @@ class APIServer:
             )
         elif plural not in self.objects or not asked.path.startswith(f"{self.prefix}/api"):
             to.raw(b"404 page not found", 404, Content_Type="text/plain")
+        elif "watch" in asked.query:
+            to.open()
+            for event in iter(self.events.get, None):
+                to.send(event)
+            to.end()
         else:
             namespace = scope[-1] if "namespaces" in scope else ""
             items = [each for each in self.objects[plural] if _matches(each, asked, namespace)]
             first = int(asked.query.get("continue", 0))
             end = first + int(asked.query.get("limit", len(items)))
-            metadata = {"continue": str(end)} if end < len(items) else {}
+            metadata = {"continue": str(end)} if end < len(items) else {"resourceVersion": "7"}
             to.json(
                 {"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items[first:end]},
                 Content_Type="application/json",
@@ -118,4 +135,7 @@ def user_of(server: APIServer, directory: Path, kubectl_directory: Path) -> Iter
         for path, content in files.items():
             path.write_text(yaml.safe_dump({"apiVersion": "v1", "kind": "Config", **content}))
         programs = os.pathsep.join([str(kubectl_directory), str(Path(sys.executable).parent)])
-        yield User({"PATH": programs, "HOME": str(directory), "KUBECONFIG": os.pathsep.join(map(str, files))})
+        try:
+            yield User({"PATH": programs, "HOME": str(directory), "KUBECONFIG": os.pathsep.join(map(str, files))})
+        finally:
+            server.events.put(None)

@@ -26,6 +26,7 @@ from tests.policy.cpu_machines import regular
 from tests.support.agents import PATIENCE_SECONDS, pod_text
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed
+from tests.support.ports import reserve_port
 from tests.support.terminal import in_terminal, too_wide
 from tests.support.waiting import wait_until
 
@@ -250,33 +251,141 @@ def test_fit_shows_the_other_workloads_if_one_cannot_be_checked(user, version, k
     assert done.stderr.splitlines()[-1].startswith("not checked: standard input:")
 
 
-def test_wait_command_returns_once_the_new_size_is_pinned_and_reads_only_the_pod(server: APIServer, user: User) -> None:
-    worker = Worker(small(), named("db", guaranteed("2")))
-    before = worker.pod("db")
-    worker.run(named("db", guaranteed("3")))
-    server.objects["pods"] = [before | {"spec": worker.pod("db")["spec"]}]
-    done = user.kubectl("pinfold", "wait", "db", "--timeout=0s")
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "pod default/db is not pinned at its requested size: the agent has not reported" in done.stderr
+def test_defaults_in_a_kuberc_do_not_break_the_requests(user: User) -> None:
+    options = {"get": {"output": "wide", "watch": "true", "selector": "a=b"}, "patch": {"dry-run": "server"}}
+    defaults = [
+        {"command": command, "options": [{"name": name, "default": value} for name, value in values.items()]}
+        for command, values in options.items()
+    ]
+    kuberc = {"apiVersion": "kubectl.config.k8s.io/v1beta1", "kind": "Preference", "defaults": defaults}
+    (directory := Path(user.environment["HOME"], ".kube")).mkdir()
+    (directory / "kuberc").write_text(json.dumps(kuberc))
+    assert output(user, "pods", "db", "-o", "jsonpath={.state}") == "Pinned"
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "namespace"),
+    [
+        pytest.param([], {}, "shop", id="of the service account"),
+        pytest.param([], {"POD_NAMESPACE": "own"}, "own", id="POD_NAMESPACE"),
+        pytest.param(["--context=team"], {"POD_NAMESPACE": "own"}, "team", id="of the context"),
+        pytest.param([], {"POD_NAMESPACE": "own", "KUBERNETES_SERVICE_HOST": ""}, "default", id="not in a pod"),
+    ],
+)
+def test_namespace_in_a_pod_is_the_one_that_kubectl_uses(server, user, flags, variables, namespace) -> None:
+    script = """
+        mount -t tmpfs none /var/run/; account=/var/run/secrets/kubernetes.io/serviceaccount
+        mkdir -p $account; echo token > $account/token; echo shop > $account/namespace
+        export PATH=$PROGRAMS; kubectl get pods "$@"; kubectl pinfold pods "$@"; kubectl pinfold wait db --timeout=0s "$@"
+    """
+    in_pod = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": "1"} | variables
+    environment = user.environment | in_pod | {"PROGRAMS": user.environment["PATH"], "PATH": os.environ["PATH"]}
+    command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh", *flags]
+    subprocess.run(command, env=environment, capture_output=True, check=False)
+    paths = [each.path for each in server.requests if "/namespaces/" in each.path]
+    assert paths == [f"/api/v1/namespaces/{namespace}/pods"] * 3
+
+
+def replica(name: str, *, is_verified: bool = True, **metadata: str) -> dict:
+    pod = Worker(small(), replace(named(name, guaranteed("2")), labels={"app": "db"})).running_pod(name)
+    pod["metadata"] |= metadata | ({} if is_verified else {"annotations": {}})
+    return pod
+
+
+def count_lists(server: APIServer) -> int:
+    return sum("watch" not in each.query for each in server.requests)
+
+
+def test_wait_command_lists_the_pod_once_and_then_watches_it(server: APIServer, user: User) -> None:
+    server.objects["pods"] = [replica("db", is_verified=False)]
+    server.events.put({"type": "MODIFIED", "object": replica("db", is_verified=False)})
+    server.events.put({"type": "MODIFIED", "object": replica("db")})
+    assert output(user, "wait", "pod/db") == "pod/db pinned\n"
+    assert [
+        (each.path, each.query["fieldSelector"], each.query.get("resourceVersion")) for each in server.requests
+    ] == [("/api/v1/namespaces/default/pods", "metadata.name=db", version) for version in (None, "7")]
+
+
+def test_wait_command_needs_all_named_pods_at_the_same_time(server: APIServer, user: User) -> None:
+    server.objects["pods"] = [replica("a"), replica("b", is_verified=False), replica("other", is_verified=False)]
+    for pod in (replica("a", is_verified=False), replica("b")):
+        server.events.put({"type": "MODIFIED", "object": pod})
+    server.events.put({"type": "MODIFIED", "object": replica("a", deletionTimestamp="2026-01-01T00:00:00Z")})
+    done = user.kubectl("pinfold", "wait", "pods", "a", "b", "--timeout=1h")
+    assert (done.returncode, done.stdout) == (1, "pod/b pinned\n")
+    assert "pod default/a is not pinned at its requested size: the pod is terminating" in done.stderr
+
+
+def test_wait_command_with_a_selector_waits_for_the_replacement_of_a_pod(server: APIServer, user: User) -> None:
+    server.objects["pods"] = [replica("old", deletionTimestamp="2026-01-01T00:00:00Z")]
+    server.events.put({"type": "DELETED", "object": replica("old")})
+    server.events.put({"type": "ADDED", "object": replica("new", is_verified=False)})
+    server.events.put({"type": "MODIFIED", "object": replica("new")})
+    assert output(user, "wait", "pod", "-l", "app=db") == "pod/new pinned\n"
+    assert [each.query["labelSelector"] for each in server.requests] == ["app=db"] * 2
+
+
+@pytest.mark.parametrize("cause", ["forbidden", "expired", "closed"])
+def test_wait_command_lists_again_without_a_watch(server: APIServer, user: User, cause: str) -> None:
+    server.objects["pods"] = [replica("db", is_verified=False)]
+    server.may_watch = cause != "forbidden"
     with ThreadPoolExecutor(1) as thread:
-        asked = len(server.requests)
-        waiting = thread.submit(output, user, "wait", "pod/db")
-        wait_until(lambda: len(server.requests) > asked + 1)
-        server.objects["pods"] = [worker.pod("db")]
+        waiting = thread.submit(output, user, "wait", "db")
+        wait_until(lambda: len(server.requests) > (1 if server.may_watch else 3))
+        server.objects["pods"] = [replica("db")]
+        server.events.put({"type": "ERROR", "object": {"code": 410}} if cause == "expired" else None)
         assert waiting.result() == "pod/db pinned\n"
-    assert {each.path for each in server.requests} == {"/api/v1/namespaces/default/pods"}
+    assert len(server.requests) - count_lists(server) == 1
+
+
+@pytest.mark.parametrize(
+    ("failure", "timeout", "status"),
+    [
+        ({"code": 500, "message": "etcdserver: leader changed"}, "1h", 0),
+        ({"code": 503, "reason": "ServiceUnavailable", "message": "starting"}, "1h", 0),
+        ({"code": 429, "reason": "TooManyRequests", "message": "later"}, "1h", 0),
+        ({"code": 500, "reason": "InternalError", "message": "storage"}, "0s", 3),
+        ({"code": 401, "reason": "Unauthorized", "message": "who"}, "1h", 3),
+        ({"code": 403, "reason": "Forbidden", "message": "no"}, "1h", 3),
+    ],
+)
+def test_wait_command_retries_only_after_a_passing_error(server, user, failure, timeout, status) -> None:
+    server.objects["pods"], server.failures = [replica("db")], [failure] * 2
+    done = user.kubectl("pinfold", "wait", "db", f"--timeout={timeout}")
+    assert (done.returncode, len(server.requests)) == (status, 1 if status else 3)
+    assert done.stderr.count(failure["message"] + "; retrying") == (not status)
+
+
+def test_wait_command_retries_until_the_timeout_while_the_server_is_down(user: User) -> None:
+    done = user.kubectl("pinfold", "wait", "db", "--timeout=5s", f"--server=https://127.0.0.1:{reserve_port()}")
+    assert (done.returncode, done.stderr.count("was refused"), done.stderr.count("retrying")) == (3, 2, 1)
+
+
+@pytest.mark.parametrize("observed", [{"observedGeneration": 1}, {}], ids=["1.34", "1.33"])
+def test_wait_command_does_not_wait_for_an_infeasible_resize(server: APIServer, user: User, observed: dict) -> None:
+    pod = replica("db", generation=1)
+    pod["status"]["conditions"] = [{"type": "PodResizePending", "status": "True", "reason": "Infeasible", **observed}]
+    server.objects["pods"] = [pod]
+    done = user.kubectl("pinfold", "wait", "db", "--timeout=1h")
+    assert (done.returncode, "the resize is Infeasible" in done.stderr) == (1, True)
+    assert len(server.requests) == (1 if observed else 3)
 
 
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),
     [
-        ("wait gone", 1, "pods gone not found in namespace default"),
+        ("wait db --timeout=0s", 1, "pod default/db is not pinned at its requested size: container app is not running"),
+        ("wait db --timeout=2s", 1, "container app is not running"),
+        ("wait db gone --timeout=1h", 1, "pods gone not found in namespace default"),
+        ("wait -l a=b --timeout=1h", 1, "no unfinished pod matches a=b in namespace default"),
         ("wait web -n team --timeout=1h", 1, "requests no exclusive CPUs: QoS class BestEffort"),
+        ("wait db --timeout=1h --context=absent", 3, "absent"),
         ("wait db --timeout=30", 2, "write 30s or 2m"),
+        ("wait deployment/db", 2, "select a workload's pods by their labels"),
+        ("wait db -l a=b", 2, "either the names of pods, or a selector"),
+        ("wait", 2, "either the names of pods, or a selector"),
     ],
 )
-def test_wait_command_fails_at_once_if_waiting_cannot_help(
-    user: User, arguments: str, status: int, message: str
-) -> None:
+def test_wait_command_says_why_it_fails(user: User, arguments: str, status: int, message: str) -> None:
     done = user.kubectl("pinfold", *arguments.split())
-    assert (done.returncode, message in done.stderr) == (status, True)
+    assert (done.returncode, done.stdout, message in done.stderr) == (status, "", True)

@@ -114,6 +114,7 @@ class Enforcement:
     own: OwnCgroups = field(init=False)
     threads: ThreadFollower = field(init=False)
     loaded: LoadedCpusets | None = field(init=False)  # None without `units`
+    _generations: Mapping[str, int] = field(default_factory=dict)
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
@@ -138,6 +139,11 @@ class Enforcement:
     def verdicts(self) -> Verdicts:
         """The verification result of each running container in the last `apply`; empty if that call failed."""
         return self._last.verdicts
+
+    @property
+    def checked_generations(self) -> Mapping[str, int]:
+        """The generation of each pod's spec to which `verdicts` apply, by UID."""
+        return self._last.generations
 
     @property
     def has_checked_containers(self) -> bool:
@@ -185,6 +191,15 @@ class Enforcement:
         """Record which kubelet-managed containers are running. `containers` is keyed by container ID."""
         if self.kubelet is not None:
             self.kubelet.listed = containers
+
+    def set_generations(self, generations: Mapping[str, int]) -> None:
+        """Record the generations of the pods' specs that the kubelet has applied, by UID.
+
+        The next pass reads a pod with a new one even if its sizes are the same: a resize there and back rewrites its cgroups.
+        """
+        if generations != self._generations:
+            self.invalidate_pods([uid for uid, _ in generations.items() ^ self._generations.items()])
+            self._generations = generations
 
     def set_lowered_limits(self, lowered_limits: LoweredLimits) -> None:
         """Make the next `apply` lower these containers' quotas, and restore all others."""
@@ -318,6 +333,7 @@ class Enforcement:
             has_finished=True,
             containers=containers,
             running=running,
+            generations=without_keys(self._generations, target.unsaved),
             failed=(*faults, *result.starved),
             steady=steady,
         )

@@ -39,6 +39,7 @@ class LastPass:
     has_finished: bool = False  # if not, a container without a verdict may be running
     containers: Instances = field(default_factory=dict)  # the kubelet's containers
     running: frozenset[ContainerCgroup] = frozenset()  # those that the pod status reported as running
+    generations: Mapping[str, int] = field(default_factory=dict)  # by UID: the specs to which the verdicts apply
     failed: tuple[CgroupKey, ...] = ()  # the cgroups that still differ; the next pass visits their pods
     steady: SteadyPass | None = None
 

@@ -49,11 +49,12 @@ class ContainerVerifier:
         pods = snapshot.state.pods
         pins = self._enforcement.slices.health if self._enforcement.slices is not None else self.verification.pins
         is_complete = self._enforcement.has_checked_containers
-        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers, pins, is_complete)
+        running, generations = self._enforcement.running_containers, self._enforcement.checked_generations
+        inputs = (pods, self._enforcement.verdicts, running, generations, pins, is_complete)
         if self._disabled or (inputs == self._inputs and not self._missing_since and not self._changing_since):
             return
         self._inputs = inputs
-        found = {**dict.fromkeys(self._enforcement.running_containers, UNCHECKED), **self._enforcement.verdicts}
+        found = {**dict.fromkeys(running, UNCHECKED), **self._enforcement.verdicts}
         verdicts, self._missing_since = apply_grace_period(
             {key: each for key, each in found.items() if key.pod in pods},
             self._missing_since,
@@ -64,7 +65,8 @@ class ContainerVerifier:
             else (),
         )
         self._log_changes(snapshot, verdicts)
-        self.verification = replace(NodeVerification.from_verdicts(verdicts), pins=pins, is_complete=is_complete)
+        verification = NodeVerification.from_verdicts(verdicts, generations)
+        self.verification = replace(verification, pins=pins, is_complete=is_complete)
 
     def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
         now = self._clock()

@@ -30,7 +30,12 @@ from agent.policy.marks import awaits_replacement
 from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod, with_labels_of
+from agent.policy.reconcile.beside_kubelet import (
+    admitted_by_kubelet,
+    find_applied_generations,
+    is_static_pod,
+    with_labels_of,
+)
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.edits import describe_termination, keep_running
@@ -227,9 +232,10 @@ class PodSources:
 
 
 def _have_same_resize(one: DesiredPod, other: DesiredPod) -> bool:
-    """Compare only the state and the sizes, because the kubelet adds annotations to its copy of a pod."""
+    """Compare only the progress and the sizes, because the kubelet adds annotations to its copy of a pod."""
     return (
         one.resize.state is other.resize.state
+        and one.applied_generation == other.applied_generation
         and same_sizes(one.pod, other.pod)
         and same_sizes(one.resize.desired or one.pod, other.resize.desired or other.pod)
         and same_sizes(one.resize.actual or one.pod, other.resize.actual or other.pod)
@@ -359,6 +365,7 @@ class InputCollector:
         listed = self._sources.poll()
         self._enforcement.set_kubelet_containers({**self._get_runtime_containers(), **listed.instances})
         self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
+        self._enforcement.set_generations(find_applied_generations(listed.wanted))
         self.unreachable = listed.unreachable
         now = self._unix_clock()
         is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)

@@ -70,6 +70,7 @@ class NodePod:
     is_finishing: bool = False  # its app containers have exited permanently; the terminal phase follows
     finished_init_containers: tuple[tuple[str, str], ...] = ()  # (name, ID) of those that are no sidecars
     awaits_restart: bool = False  # a container still has its old size, and its `resizePolicy` restarts it
+    applied_generation: int | None = None  # `metadata.generation`, if the status shows that the kubelet has applied it
 
 
 def uid_on_node(object_uid: str, annotations: Mapping[str, str]) -> str:
@@ -88,6 +89,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
     restartable = _find_restartable_containers(obj, pod)
     controller, controller_name = get_controller(obj)
     resize = _decode_resize(pod, allocated)
+    is_applied = resize.state is ResizeState.NONE and not _is_status_outdated(pod)
     return NodePod(
         allocated,
         terminal=pod.terminal,
@@ -114,6 +116,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
             and status.name not in restartable
         ),
         awaits_restart=resize.actual is not None and _awaits_restart(obj, allocated, resize.actual, running),
+        applied_generation=pod.generation if is_applied else None,
     )
 
 

@@ -310,6 +310,7 @@ def _to_desired_pod(node_pod: NodePod, source: str) -> DesiredPod:
         claims=node_pod.claims,
         is_finishing=node_pod.is_finishing,
         awaits_restart=node_pod.awaits_restart,
+        applied_generation=node_pod.applied_generation,
         finished_init_containers=tuple(
             ContainerCgroup(node_pod.pod.uid, *container) for container in node_pod.finished_init_containers
         ),

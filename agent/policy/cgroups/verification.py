@@ -59,6 +59,14 @@ _RANK = {outcome: rank for rank, outcome in enumerate(EnforcementStatus)}
 
 
 @dataclass(frozen=True, slots=True)
+class CheckedPod:
+    """What the verdicts on a Kubernetes pod apply to. They say nothing about a later spec, or a restarted container."""
+
+    generation: int  # the spec's, if the kubelet had applied that before the cgroups were read; otherwise lower
+    container_ids: Mapping[str, str]  # by name
+
+
+@dataclass(frozen=True, slots=True)
 class NodeVerification:
     """The verification results of all containers on a node."""
 
@@ -67,16 +75,25 @@ class NodeVerification:
     disabled: str = ""  # the reason why cgroup access is disabled; "" if it is enabled
     pins: PinHealth = field(default_factory=PinHealth)
     is_complete: bool = False  # the cgroups could be read, so a pin that is missing from `by_pod` has no process
+    checked: Mapping[str, CheckedPod] = field(default_factory=dict)  # by UID; Guaranteed pods only
 
     @classmethod
-    def from_verdicts(cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> NodeVerification:
-        """Group the containers' verification results by pod. If a container has two instances, keep the worse result."""
+    def from_verdicts(
+        cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict], generations: Mapping[str, int]
+    ) -> NodeVerification:
+        """Group the containers' verification results by pod. If a container has two instances, keep the worse result.
+
+        generations: see `CheckedPod`; by UID.
+        """
         by_pod: dict[str, dict[str, ContainerVerdict]] = {}
+        ids: dict[str, dict[str, str]] = {uid: {} for uid in generations}
         for key, verdict in verdicts.items():
             own = by_pod.setdefault(key.pod, {})
             if key.container not in own or _RANK[verdict.outcome] > _RANK[own[key.container].outcome]:
                 own[key.container] = verdict
-        return cls(by_pod)
+                if key.pod in ids:
+                    ids[key.pod][key.container] = key.instance
+        return cls(by_pod, checked={uid: CheckedPod(generation, ids[uid]) for uid, generation in generations.items()})
 
     def verdicts_for_pod(self, pod: Pod) -> Mapping[str, ContainerVerdict]:
         """Return the verification results of a pod's running containers, by name.

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from agent.model.kubelet_texts import describe_cause
-from agent.model.pod import Pod
+from agent.model.pod import Pod, QOSClass
 from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall, State
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason
@@ -134,6 +134,23 @@ def find_unsaved_resizes(state: State, wanted: Iterable[DesiredPod]) -> dict[str
         if (reported := follow_sizes(record, desired, now_seconds=0.0)) != record:
             unsaved[desired.pod.uid] = reported
     return unsaved
+
+
+def find_applied_generations(wanted: Iterable[DesiredPod]) -> dict[str, int]:
+    """Return the newest generation of each Guaranteed pod's spec that the kubelet can have applied, by UID.
+
+    During a resize, that is the one before the present one, so the pod's annotation needs no write when a resize begins.
+    """
+    generations = {}
+    for desired in wanted:
+        pod = desired.pod
+        if pod.status.qos_class in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):
+            continue
+        if desired.applied_generation is not None:
+            generations[pod.uid] = desired.applied_generation
+        elif pod.generation:
+            generations[pod.uid] = pod.generation - 1
+    return generations
 
 
 def _revert_unconfirmed_resources(desired: DesiredPod, last_known: Pod) -> DesiredPod:

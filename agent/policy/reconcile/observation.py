@@ -157,6 +157,8 @@ class DesiredPod:
     manifest: Mapping[str, Any] | None = field(default=None, compare=False, repr=False, kw_only=True)
     finished_init_containers: tuple[ContainerCgroup, ...] = field(default=(), kw_only=True)  # from the pod's status
     awaits_restart: bool = field(default=False, kw_only=True)  # the kubelet is stopping a container for a resize
+    # on a Kubernetes node: `metadata.generation`, if the status shows that the kubelet has applied it
+    applied_generation: int | None = field(default=None, kw_only=True)
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
     is_initializing: bool = field(init=False, compare=False, repr=False)  # an init container runs, or has yet to run
 

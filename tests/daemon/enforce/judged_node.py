@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter, defaultdict, deque
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -11,17 +12,23 @@ import pytest
 
 from agent.config.schema import Config
 from agent.daemon.decide.target import compute_cgroup_intents
-from agent.daemon.leaving import CgroupAccess
+from agent.daemon.leaving import CgroupAccess, withdraw_pod_annotations
 from agent.daemon.memory_holds import HOLD_SECONDS, REPEAT_SECONDS
 from agent.daemon.publish import events
+from agent.daemon.publish.report import Reporter
+from agent.fleet.pinned_size import find_obstacle
+from agent.fleet.publish import StatusBuilder
 from agent.migration.exporting import reset_cgroups_for_kubelet
 from agent.migration.unpin import unpin_cgroups
 from agent.model.cpuset import CPUSet
+from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.pod import QOSClass
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup, Driver, PodCgroup
 from agent.policy.cgroups.resize_writes import REPORT_SECONDS
 from agent.policy.cgroups.settings import NO_LIMIT
+from agent.policy.occupancy import NodeIdentity
+from agent.serve.series import Counters
 from agent.setup.kubelet.settings import discover_kubelet
 from tests.daemon.enforce.remembering_node import (
     ALL_CPUS,
@@ -36,6 +43,8 @@ from tests.daemon.enforce.remembering_node import (
 from tests.daemon.enforce.stepped_agent import SteppedAgent
 from tests.daemon.simulation import Disk
 from tests.daemon.systemd_node import KERNELS
+from tests.fleet.recipe import is_pinned
+from tests.kube.servers import served
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.support.state_managers import stored
 
@@ -142,9 +151,16 @@ class JudgedNode:
 
     def start_agent(self):
         self.tell("the agent starts")
-        self.agent = SteppedAgent(self.node, self.config, self.disk, self.runtime_name)
+        sink = SimpleNamespace(name="kubernetes", deliver=self.annotate_pods)
+        reporter = Reporter(NodeIdentity("n1"), (sink,), Counters(), status_builder=StatusBuilder(in_pod=False))
+        self.agent = SteppedAgent(self.node, self.config, self.disk, self.runtime_name, reporter=reporter)
         self.agent.after_write = self.check_pinned
         self.agent.start()
+
+    def annotate_pods(self, report, observed_at):
+        for uid in report.pods.keys() & self.node.pods.keys():
+            self.node.pods[uid].annotation = report.status.pods.get(uid) or ""
+        return True
 
     # --- the pod source ---
 
@@ -338,6 +354,49 @@ class JudgedNode:
                 self.check_cpu_time(pod, name, when)
             self.watch(pod, name)
 
+    def is_accepted(self, pod, *, needs_cpus=True):
+        """Return whether `kubectl pinfold wait` succeeds. It gets no `observedGeneration`, as on Kubernetes 1.33."""
+        document = pod.encode()
+        del document["status"]["observedGeneration"]
+        is_accepted = find_obstacle(document, needs_cpus=needs_cpus) is None
+        if needs_cpus:
+            self.expect(is_pinned(document) == is_accepted, "the manual's function disagrees with wait", pod.uid)
+        return is_accepted
+
+    def check_wait(self):
+        """Whatever `kubectl pinfold wait` accepts is true in the kernel, at the sizes in the pod's spec."""
+        for pod in self.node.pods.values():
+            if pod.is_deleted or not pod.annotation:
+                continue
+            if not self.is_accepted(pod) and not self.is_accepted(pod, needs_cpus=False):
+                continue
+            for shown in json.loads(pod.annotation)["containers"]:
+                if shown["name"] != "init" and (shown["cpus"] or shown["memoryNodes"]):
+                    self.check_shown(pod, shown["name"], shown)
+
+    def check_shown(self, pod, name, shown):
+        self.expect(name in pod.running, "wait accepts a container that does not run", pod.uid, name)
+        for kind, key in (("cpus", "cpus"), ("mems", "memoryNodes")):
+            if name in pod.running and shown[key] and not (kind == "mems" and self.is_being_widened(pod)):
+                found = self.node.read_effective(pod, name, kind)
+                self.expect(str(found) == shown[key], f"wait accepts wrong {kind}", pod.uid, name, found, shown[key])
+        millis = (pod.allocated | pod.requested)[name].millis
+        if name in pod.running and shown["cpus"] and millis and not millis % 1000:
+            found = 1000 * len(self.node.read_effective(pod, name)), self.node.read_quota_us(pod, name)
+            self.expect(found == (millis, NO_LIMIT), "wait accepts a wrong size or a quota", pod.uid, name, *found)
+
+    def is_being_widened(self, pod):
+        """A neighbor's overflow unconfines a pod's memory at once. The annotation follows when that pass has ended."""
+        overflows = self.agent.manager.snapshot.enforcement_target.overflows
+        return (self.agent.is_busy or self.agent.is_killed) and any(uid == pod.uid for uid, _ in overflows)
+
+    def check_wait_succeeds(self):
+        """At rest, `kubectl pinfold wait` accepts each started pod that is pinned as it has requested."""
+        for pod in self.node.pods.values():
+            is_steady = not (pod.is_deleted or pod.next_container or pod.requested) and pod.actual == pod.allocated
+            if is_steady and (pod, "app") in self.pinned and json.loads(pod.annotation)["state"] != "Degraded":
+                self.expect(self.is_accepted(pod), "wait does not accept a pinned pod", pod.uid, pod.annotation)
+
     def read_usable_millis(self, pod, name):
         quotas_us = [self.node.read_quota_us(pod, subject) for subject in (name, None)]
         limits = [quota_us // 100 for quota_us in quotas_us if quota_us != NO_LIMIT]
@@ -442,7 +501,16 @@ class JudgedNode:
         self.pinned.clear()
         result = unpin_cgroups(self.config, self.load_state(), apply=True, access=self.access())
         self.expect(not result["failed"], "a release fails", result["failed"])
+        with served(self.answer_as_api_server) as server:
+            cluster = {"sources": {"apiserver": {"url": server.url}}, "reports": {"kubernetes": {}}}
+            self.expect(not withdraw_pod_annotations(Config.model_validate(cluster)), "pods keep their annotations")
         return result.get("warnings", ())
+
+    def answer_as_api_server(self, asked, to):
+        pods = {pod.name or pod.uid: pod for pod in self.node.pods.values() if not pod.is_deleted}
+        if asked.method == "PATCH":
+            pods[asked.path.rpartition("/")[2]].annotation = asked.body["metadata"]["annotations"][STATUS_ANNOTATION]
+        to.json({"items": [pod.encode() for pod in pods.values()]})
 
     def check_rollback(self):
         """The containers keep their cpusets through the command, and through the kubelet's first update."""
@@ -460,6 +528,7 @@ class JudgedNode:
         """Nothing confines or throttles a container, whatever follows. A warning may name a pod instead."""
         self.tell("warnings:", warnings)
         self.check_no_holds("after a release")
+        self.check_wait()
         self.expect(self.runtime_name == "cri-o" or not warnings, "a release leaves pods behind", warnings)
         for pod in list(self.node.pods.values()):
             if warnings and (pod.name or pod.uid) in str(warnings):

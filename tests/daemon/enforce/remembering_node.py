@@ -20,6 +20,7 @@ from agent.daemon.enforce.gate import StartGate
 from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
+from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.pod import QOSClass
 from agent.node.cgroups.drop_ins import TRANSIENT_UNITS
 from agent.node.cgroups.hierarchy import detect_hierarchy
@@ -232,6 +233,7 @@ class KubeletPod:
     has_sandbox: bool = False
     is_deleted: bool = False  # by force, so that it still runs
     resize_policies: dict[str, list[dict]] = field(default_factory=dict)  # by container; the fake kubelet ignores them
+    annotation: str = ""  # the status that an agent has last published
 
     def __post_init__(self) -> None:
         if self.pod_millis:
@@ -275,6 +277,8 @@ class KubeletPod:
         """Return the pod as the API server sends it."""
         listed = servers.pod(self.name or self.uid, uid=self.uid)
         listed["metadata"]["generation"] = self.generation
+        if self.annotation:
+            listed["metadata"]["annotations"] = {STATUS_ANNOTATION: self.annotation}
         spec = listed["spec"] = {"nodeName": "n1"}
         for name, size in (self.allocated | self.requested).items():
             if name == POD:

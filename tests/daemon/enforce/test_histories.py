@@ -82,6 +82,7 @@ class History(JudgedNode):
             self.agent.close()
             self.start_agent()
         self.node.manager.let_time_pass()
+        self.check_wait()
 
     def list_faults(self, *events):
         return [] if self.is_healthy else list(events)
@@ -93,6 +94,7 @@ class History(JudgedNode):
     def run_event(self, events):
         with self.uninterrupted():  # the runtime sends one event at a time
             self.draw.choice(events)()
+        self.check_wait()
 
     @contextmanager
     def uninterrupted(self):
@@ -250,7 +252,6 @@ class History(JudgedNode):
         verdict = self.draw.choices(["", "Deferred", "Infeasible"], [8, 1, 1])[0]
         if not verdict and self.is_agent_running and self.read_saved_sizes(pod) == pod.allocated | pod.requested:
             self.has_unseen_resize = True  # it is reverted before the agent has seen it
-            self.needs_resync |= self.node.gate is None
         self.decide_resize(pod, verdict, is_blocked=self.draw.random() < 0.2)
 
     def apply(self, pod):
@@ -279,6 +280,7 @@ class History(JudgedNode):
                 self.agent.call("look")
                 self.needs_resync = False
             self.check_all()
+            self.check_wait_succeeds()
             self.check_holds()
             if self.is_healthy and self.has_unseen_resize:
                 self.count_new_drift()
@@ -329,7 +331,7 @@ class History(JudgedNode):
         self.end_agent()
         self.pinned.clear()
         for _ in range(self.draw.randrange(10)):
-            self.run_event([self.resize] * 4 + [self.advance, self.daemon_reload])
+            self.run_event([self.resize] * 4 + [self.advance, self.restart, self.daemon_reload])
         self.node.manager.let_time_pass()
         self.check_released(self.release_directly())
 

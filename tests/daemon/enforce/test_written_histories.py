@@ -446,8 +446,7 @@ def test_resize_between_a_drop_in_and_its_cgroup_is_repaired_by_the_resync_after
     assert read_quotas(here, db) == [NO_LIMIT, NO_LIMIT]
 
 
-@long
-def test_resize_that_is_reverted_between_two_passes_without_nri_is_repaired_by_the_next_resync(start_node):
+def test_resize_there_and_back_between_two_passes_is_repaired_before_wait_accepts_it(start_node):
     here = start_node()
     db = here.run_pod("db", app=2000)
     here.let_move(db)
@@ -455,9 +454,31 @@ def test_resize_that_is_reverted_between_two_passes_without_nri_is_repaired_by_t
     for millis in (3000, 2000):
         admit(here, db, app=millis)
         here.apply_resize(db)
+    assert (here.node.read_quota_us(db, "app"), here.is_accepted(db)) == (200_000, False)
     here.catch_up()
-    assert here.node.read_quota_us(db, "app") == 200_000
-    assert read_quotas(here, db) == [NO_LIMIT, NO_LIMIT]
+    assert (here.node.read_quota_us(db, "app"), here.is_accepted(db)) == (NO_LIMIT, True)
+
+
+@long
+def test_annotation_changes_only_at_the_end_of_a_resize_that_changes_no_allocation(start_node):
+    here = start_node()
+    db = here.run_pod("db", app=2000)
+    before = db.annotation
+    admit(here, db, app=Size(2000, 128))
+    here.catch_up()
+    assert (db.annotation, here.is_accepted(db)) == (before, False)
+    here.apply_resize(db)
+    here.catch_up()
+    assert here.is_accepted(db)
+
+
+@long
+def test_resize_that_cannot_be_saved_is_not_verified(start_node):
+    here = start_node()
+    db = here.run_pod("db", app=2000)
+    here.disk.fault = "full"
+    here.resize_pod(db, app=3000)
+    assert not here.is_accepted(db)
 
 
 @long

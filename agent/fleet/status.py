@@ -121,7 +121,7 @@ def encode_pod_status(uid: str, pinning: PodPinning) -> str:
     The value includes the pod UID, so that readers ignore the annotation if it is copied to another pod.
     """
     status = {"schema": POD_SCHEMA, "uid": uid, **encode_pinning(pinning)}
-    if (verified := pinning.verified) is not None:
+    if (verified := pinning.verified) is not None:  # last, for the comparison in `PodAnnotationWriter`
         container_ids = dict(sorted(verified.container_ids.items()))
         status["verified"] = {"generation": verified.generation, "containerIDs": container_ids}
     return compact(status)

@@ -266,6 +266,8 @@ class PodAnnotationWriter:
         if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
             wanted = {uid: known[uid] if uid in self._foreign else none for uid in wanted}
         due = [uid for uid, values in wanted.items() if values != known.get(uid, none) or uid in self._retries]
+        if self._annotation is STATUS:
+            due = [uid for uid in due if uid in self._retries or not self._lacks_only_verified(uid, wanted[uid])]
         if self._annotation.is_delayed:
             lacking = [uid for uid in due if wanted[uid] != none and known.get(uid, none) == none]
             self._add_at = {uid: self._add_at.get(uid, self._clock() + self._options.delay_seconds) for uid in lacking}
@@ -285,6 +287,11 @@ class PodAnnotationWriter:
             self._patch_annotation(uid, wanted.get(uid, none))
             if uid not in wanted:
                 self._forget_pod(uid)
+
+    def _lacks_only_verified(self, uid: str, wanted: Values) -> bool:
+        """An agent that starts can check a pod's cgroups before a source lists the pod. That is worth no update."""
+        (new,), (old,) = wanted, self._values.get(uid, self._none)
+        return new is not None and old is not None and old.startswith(new.removesuffix("}") + ',"verified":')
 
     def _rank_update(self, uid: str) -> tuple[int, bool, float]:
         """Failed updates, corrections and pods that keep changing come last, so that they cannot hold up the others."""

@@ -14,7 +14,7 @@ from agent.kube.access import ConnectionSettings
 from agent.kube.report_parts import WriterOptions
 from agent.kube.reports import ReportWriter
 from agent.model.occupancy import STATUS_ANNOTATION
-from agent.policy.cgroups.verification import NodeVerification
+from agent.policy.cgroups.verification import APPLIED, NodeVerification
 from tests.fleet.agents import Worker, small
 from tests.kube.report_cluster import Cluster, serving, started, writing
 from tests.support.nodes import named
@@ -66,6 +66,16 @@ def test_pod_annotation_is_updated_when_only_verification_result_changes() -> No
         running.writer.submit(node.reports[-1])
         wait_until(lambda: '"Pending"' in status(cluster, "db"))
         assert status(cluster, "web") == ""
+
+
+def test_starting_agent_keeps_an_annotation_to_which_it_cannot_add_the_generation_yet() -> None:
+    cluster, node = Cluster("db", "cache", "web"), worker()
+    verified = cluster.pods["db"]["annotations"][STATUS_ANNOTATION] = node.reports[-1].status.pods["db"]
+    node.show(verification=NodeVerification({"db": {"app": APPLIED}, "cache": {"app": APPLIED}}))
+    with writing(cluster, status=True, placement=False) as running:
+        running.writer.submit(node.reports[-1])
+        wait_until(lambda: '"Pinned"' in status(cluster, "cache"))  # it comes after db
+        assert status(cluster, "db") == verified
 
 
 def test_heartbeat_reports_stalled_reconcile_loop() -> None:

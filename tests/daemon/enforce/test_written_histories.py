@@ -473,6 +473,18 @@ def test_annotation_changes_only_at_the_end_of_a_resize_that_changes_no_allocati
 
 
 @long
+def test_wait_accepts_a_pod_without_an_agent_until_it_restarts_or_is_released(start_node):
+    here = start_node()
+    db, cache = here.run_pod("db", app=2000), here.run_pod("cache", app=1000)
+    here.agent.close()
+    here.stop(db, "app")
+    here.create_and_start(db, "app")
+    assert (here.is_accepted(db), here.is_accepted(cache)) == (False, True)
+    here.check_wait()
+    here.check_released(here.release_directly())
+
+
+@long
 def test_resize_that_cannot_be_saved_is_not_verified(start_node):
     here = start_node()
     db = here.run_pod("db", app=2000)

@@ -46,8 +46,8 @@ def test_unplaced_pod_is_shown_with_the_cpus_that_are_free_now():
     managers = node(TOPOLOGY)
     state = run(managers, None, *(named(name, guaranteed(cpus)) for name, cpus in (("a", "3"), ("b", "5"), ("c", "3"))))
     shown = WaitingPods(managers, CAPACITY, state, Observation()).shown_state
-    assert "available=4" in state.pods["b"].unplaced.message
-    assert "available=1" in shown.pods["b"].unplaced.message
+    assert "available=1" in state.pods["b"].unplaced.message  # reports and annotations show this
+    assert shown.pods["b"].unplaced == state.pods["b"].unplaced
 
 
 def crowd(agent, count):

@@ -15,7 +15,9 @@ from agent.node import host_services
 from agent.node.services import PIN_MARK
 from agent.node.state.store import StateLockedError, StateStore
 from tests.installation.hosts import ENABLEMENT, PLUGIN_ENABLEMENT, FakeHost
+from tests.kube.servers import served
 from tests.support.agents import running
+from tests.support.ports import reserve_port
 
 CONFIG = "/etc/pinfold/config.yaml"
 OTHERS = {
@@ -96,6 +98,25 @@ def test_invalid_configuration_still_locates_the_manifests_and_the_state(tmp_pat
     host.unit["ExecStart"] = "{ path=/usr/bin/pinfold ; argv[]=/usr/bin/pinfold run --config /srv/config.yaml ; }"
     assert remove(host).failed == {}
     assert host.files().keys() == {"/proc/1/root", *kept}
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_removal_withdraws_the_status_of_pods_or_names_the_command(tmp_path: Path, is_reachable: bool) -> None:
+    annotations = {"pinfold.dev/status": "{}", "team": "shop"}
+
+    def answer(asked, to) -> None:
+        if asked.method == "PATCH":
+            annotations.update(asked.body["metadata"]["annotations"])
+        to.json({"items": [{"metadata": {"namespace": "shop", "name": "db", "annotations": annotations}}]})
+
+    with served(answer) as server:
+        url = server.url if is_reachable else f"http://127.0.0.1:{reserve_port()}"
+        config = (
+            f"sources: {{apiserver: {{url: '{url}'}}}}\nreports: {{kubernetes: {{}}}}\nenforcement: {{backend: none}}\n"
+        )
+        removal = remove(host_with(tmp_path, {CONFIG: config}))
+    assert (annotations, removal.failed) == ({"pinfold.dev/status": None if is_reachable else "{}", "team": "shop"}, {})
+    assert any("kubectl annotate" in note for note in removal.notes) != is_reachable
 
 
 @pytest.mark.parametrize("trace", [FakeHost.run_chart_agent, FakeHost.save_kubelet_pods])

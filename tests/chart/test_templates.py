@@ -249,6 +249,10 @@ def test_validation_error_names_the_invalid_helm_value(rendered, values, message
 HOST_FILES = ("/proc/irq/1", "/sys/devices/virtual/workqueue/cpumask", "/run/irqbalance")
 
 
+def isolates_host(settings):
+    return any(settings.enforcement.hostIsolation.model_dump().values())
+
+
 def mounts_host(objects, name):
     found = [host_path(pod(objects, name), f"/{HOST_MOUNTS}{path}") for path in HOST_FILES]
     assert found in (list(HOST_FILES), [None] * len(HOST_FILES))
@@ -260,7 +264,7 @@ def test_host_files_are_mounted_only_in_node_pools_with_host_isolation(rendered,
     objects = rendered({"pools": {"quiet": {"config": {"enforcement": {"hostIsolation": value}}}}})
     assert [mounts_host(objects, name) for name in ("pinfold", "pinfold-cleanup")] == [False, False]
     assert [mounts_host(objects, f"{name}-pool-quiet") for name in ("pinfold", "pinfold-cleanup")] == [True, True]
-    assert (config(objects, "pinfold-pool-quiet").enforcement.hostIsolation is None) == (value is False)
+    assert isolates_host(config(objects, "pinfold-pool-quiet")) == (value is not False)
     plain, quiet = (pod(objects, name)["spec"]["containers"][0] for name in ("pinfold", "pinfold-pool-quiet"))
     assert quiet["securityContext"] == plain["securityContext"]
 
@@ -269,8 +273,8 @@ def test_host_files_are_mounted_only_in_node_pools_with_host_isolation(rendered,
 def test_a_pool_can_turn_host_isolation_off(rendered, value):
     pools = {"plain": {"config": {"enforcement": {"hostIsolation": False}}}}
     objects = rendered({"config": {"enforcement": {"hostIsolation": value}}, "pools": pools})
-    assert config(objects).enforcement.hostIsolation is not None
-    assert config(objects, "pinfold-pool-plain").enforcement.hostIsolation is None
+    assert isolates_host(config(objects))
+    assert not isolates_host(config(objects, "pinfold-pool-plain"))
 
 
 @pytest.mark.parametrize(("installed", "expected"), [("true", True), ("{}", True), ("false", False), ("null", False)])

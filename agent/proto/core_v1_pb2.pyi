@@ -480,6 +480,7 @@ class PodStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    OBSERVEDGENERATION_FIELD_NUMBER: _builtins.int
     PHASE_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -493,6 +494,7 @@ class PodStatus(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     EXTENDEDRESOURCECLAIMSTATUS_FIELD_NUMBER: _builtins.int
     NODEALLOCATABLERESOURCECLAIMSTATUSES_FIELD_NUMBER: _builtins.int
+    observedGeneration: _builtins.int
     phase: _builtins.str
     message: _builtins.str
     reason: _builtins.str
@@ -518,6 +520,7 @@ class PodStatus(_message.Message):
     def __init__(
         self,
         *,
+        observedGeneration: _builtins.int = ...,
         phase: _builtins.str = ...,
         conditions: _abc.Iterable[Global___PodCondition] | None = ...,
         message: _builtins.str = ...,
@@ -534,7 +537,7 @@ class PodStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["extendedResourceClaimStatus", b"extendedResourceClaimStatus", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocatedResources", b"allocatedResources", "conditions", b"conditions", "containerStatuses", b"containerStatuses", "ephemeralContainerStatuses", b"ephemeralContainerStatuses", "extendedResourceClaimStatus", b"extendedResourceClaimStatus", "initContainerStatuses", b"initContainerStatuses", "message", b"message", "nodeAllocatableResourceClaimStatuses", b"nodeAllocatableResourceClaimStatuses", "phase", b"phase", "qosClass", b"qosClass", "reason", b"reason", "resourceClaimStatuses", b"resourceClaimStatuses", "resources", b"resources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocatedResources", b"allocatedResources", "conditions", b"conditions", "containerStatuses", b"containerStatuses", "ephemeralContainerStatuses", b"ephemeralContainerStatuses", "extendedResourceClaimStatus", b"extendedResourceClaimStatus", "initContainerStatuses", b"initContainerStatuses", "message", b"message", "nodeAllocatableResourceClaimStatuses", b"nodeAllocatableResourceClaimStatuses", "observedGeneration", b"observedGeneration", "phase", b"phase", "qosClass", b"qosClass", "reason", b"reason", "resourceClaimStatuses", b"resourceClaimStatuses", "resources", b"resources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,7 +171,7 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
         ({"metadata": {"annotations": {"example.com/note": "x"}}}, False),
         ({"metadata": {"labels": {"version": "2"}}}, False),
         ({"metadata": {"resourceVersion": "9", "finalizers": ["example.com/keep"]}}, False),
-        ({"metadata": {"generation": 2}}, False),
+        ({"metadata": {"generation": 2}}, True),  # the pod's annotation names the verified generation
         ({"status": container(ready=True) | {"conditions": [{"type": "Ready", "status": "True"}]}}, False),
         ({"status": container() | {"podIP": "192.0.2.1"}}, False),
         ({"cpu": "2"}, True),

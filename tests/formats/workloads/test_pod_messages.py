@@ -71,9 +71,7 @@ def test_recorded_protobuf_pods_decode_like_json(shared_dir: Path) -> None:
     assert len(found) > 50
     for obj in found:
         sent = decode_pod_message(pod_bytes(obj))
-        status = {**obj.get("status", {})}
-        status.pop("observedGeneration", None)  # core_v1.proto omits it
-        assert decode_pod(sent) == decode_pod({**obj, "kind": "Pod", "status": status})
+        assert decode_pod(sent) == decode_pod({**obj, "kind": "Pod"})
         assert decode_node_pod(sent) == decode_node_pod(obj)
 
 

@@ -25,18 +25,6 @@ ATTACHMENTS = {
     "podresources_v1.proto": "agent/proto/podresources_v1.proto",
     "queues_v1.proto": "agent/proto/queues_v1.proto",
 }
-# The names of released pages, and the pages that have their content now.
-MERGED_PAGES = {
-    "architecture": "README",
-    "cpu-preferences": "preferences",
-    "device-plugin": "devices",
-    "evictions": "evicted-services",
-    "isolation": "host-isolation",
-    "manifests": "standalone",
-    "policies": "allocation",
-    "reclaim": "host-queues",
-    "scheduler": "scheduling",
-}
 
 
 def find_pages(directory: Path) -> dict[str, Path]:

@@ -21,6 +21,7 @@ MAX_MODULES = 25  # in one directory, including __init__.py
 
 # What each package or module at the root of agent/ may import, besides `errors`. It must be listed above.
 MAY_IMPORT = {
+    "__init__": "",
     "errors": "",
     "version": "",
     "manual": "",
@@ -44,7 +45,7 @@ MAY_IMPORT = {
     "serve": "proto process model policy formats display queues",
     "device_plugin": "proto process model policy log node serve",
     "setup": "process model policy formats log config node kube serve device_plugin",
-    "accountant": "proto process model formats display queues file_sizes file_types log config kube serve",
+    "accountant": "proto process model policy formats display queues file_sizes file_types log config kube serve",
     "extender": "process formats fleet log kube serve",
     "daemon": """process model policy formats display replay fleet file_types log config node kube serve setup accountant
         device_plugin queues""",
@@ -54,8 +55,6 @@ MAY_IMPORT = {
         display file_types serve setup accountant extender device_plugin daemon migration installation""",
     "cli": "version display log commands",
     "kubectl": "version model policy formats display fleet commands cli",
-    "moved": "model policy formats queues replay",
-    "__init__": "moved",
     "__main__": "process cli",
 }
 

@@ -38,7 +38,7 @@ def test_user_facing_strings_include_help_and_messages_but_not_docstrings() -> N
 def test_every_referenced_page_exists() -> None:
     references = {
         (str(path.relative_to(ROOT)), page)
-        for directory in ("agent", "pinfold", "systemd", "charts", "examples")
+        for directory in ("agent", "pinfold", "systemd", "charts", "examples", "docs/monitoring")
         for path in (ROOT / directory).rglob("*")
         if path.is_file() and path.suffix != ".pyc"
         for page in _REFERENCE.findall(path.read_text(encoding="utf-8", errors="replace"))

@@ -31,6 +31,7 @@ from agent.formats.served.occupancy import encode_priority_classes, encode_queue
 from agent.model.eviction import Eviction
 from agent.model.safe_text import visible
 from agent.model.spelling import find_similar
+from agent.policy.reconcile.queue_gate import QueueVerdict
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report
 from agent.queues.accounting.permissions import NODE_PREFIX
@@ -40,7 +41,6 @@ from agent.queues.accounting.what_if import (
     QuestionError,
     parse_question,
 )
-from agent.queues.host.claims import QueueVerdict
 from agent.queues.output.page import HEADERS, render_page
 from agent.serve.routes import AsyncPostRoute, PooledRoute, PostRoute, Request, Response, Route
 from agent.serve.series import Counters

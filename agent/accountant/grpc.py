@@ -43,9 +43,9 @@ from agent.queues.accounting.permissions import Permission
 from agent.queues.accounting.what_if import MAX_BYTES
 from agent.serve.connections import QUEUE_GRPC
 from agent.serve.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
-from agent.serve.http import HTTPAddressError, is_loopback
+from agent.serve.http import is_loopback
 from agent.serve.loop import ServingLoop
-from agent.serve.ports import bind_socket
+from agent.serve.ports import HTTPAddressError, bind_socket
 from agent.serve.routes import Request, bearer_token
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 from agent.serve.tls import GRPCCertificates

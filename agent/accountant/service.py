@@ -23,6 +23,7 @@ from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import PriorityClass, ResourceQuantities
 from agent.model.versions import ResizeRule
+from agent.policy.reconcile.queue_gate import QueueVerdict
 from agent.process.bounded_calls import BoundedCalls
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.activity import Activity, capture_activity, find_activity
@@ -32,7 +33,7 @@ from agent.queues.accounting.node_report import NodeReport
 from agent.queues.accounting.resize_check import Unready, decide, is_pod_known, review_manifest_resizes
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
-from agent.queues.host.claims import QueueVerdict, answer_claims
+from agent.queues.host.claims import answer_claims
 from agent.queues.host.gate import HostQueues
 from agent.queues.rules.resize_admission import ResizeAnswer
 from agent.queues.rules.tree import QueueProblem

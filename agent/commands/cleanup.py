@@ -42,8 +42,8 @@ from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object
 from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
-from agent.model.podresources import CPU_TOKENS
 from agent.model.state import EMPTY_STATE
+from agent.model.token_resource import CPU_TOKENS
 from agent.node.state import file_names
 from agent.node.state.direct_access import lock_state, read_state
 from agent.node.state.store import PID_NAME

@@ -12,7 +12,7 @@ import click
 from agent.commands.output import print_document, print_line, print_lines, terminal_width
 from agent.display.terminal_text import labelled, unwrapped
 from agent.errors import AgentError, BadInputError
-from agent.manual import ATTACHMENT_SECTION, DATA_FORMATS, MERGED_PAGES, find_pages, section_of
+from agent.manual import ATTACHMENT_SECTION, DATA_FORMATS, find_pages, section_of
 
 _PACKAGE = Path(__file__).resolve().parents[1]
 _FIRST_PAGE = "try"
@@ -83,7 +83,7 @@ def _select_page(pages: Mapping[str, Path], page_name: str) -> Path:
 
     Raises BadInputError if there is no such page.
     """
-    names = {name.lower(): name for name in pages} | MERGED_PAGES
+    names = {name.lower(): name for name in pages}
     key = page_name.partition("#")[0].rpartition("/")[2].lower().removesuffix(".md")
     if key in names:
         return pages[names[key]]

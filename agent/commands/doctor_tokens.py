@@ -18,7 +18,7 @@ from agent.kube.client import HTTPClient, StatusError
 from agent.kube.token_policy import read_admission_policy, read_namespace_labels
 from agent.model.plurals import format_count, join_names
 from agent.model.pod import Pod
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.node.doctor import CheckResult, Severity
 from agent.policy.reconcile.tokens.token_requests import (
     NAMESPACE_LABEL,

@@ -40,10 +40,10 @@ from agent.formats.workloads.pod_templates import (
 from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL
+from agent.model.versions import FULL_PCPUS_ONLY
 from agent.node.machine.devices import locate_device
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.lint import LintFinding, LintSeverity
-from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import parse_bool
 from agent.policy.pods.cpu_preferences import valid_preferences

@@ -39,9 +39,9 @@ from agent.node.machine.processes import Process
 from agent.node.state.holds import inhibitor_path
 from agent.node.state.mode import Mode
 from agent.node.state.store import StateWriteError
-from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
+from agent.policy.eligibility import has_slice
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import DesiredPod, Refused

@@ -16,11 +16,10 @@ from agent.config.schema import Config
 from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
 from agent.model.problems import Problem
-from agent.model.versions import NEWEST_RULES_MINOR, is_version_at_least
+from agent.model.versions import ALIGN_BY_SOCKET, NEWEST_RULES_MINOR, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.files import is_locked
 from agent.node.state.store import check_directory
-from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.serve.loop import ServingLoop
 from agent.serve.ports import HTTPAddressError, PortInUseError, bind_socket

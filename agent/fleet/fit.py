@@ -22,10 +22,11 @@ from agent.formats.stored.decision_record import with_core_facts
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.kubelet_texts import describe_cause
 from agent.model.pod import Container, Pod, ResourceRequirements, add
-from agent.model.podresources import CPU_TOKENS, PodDevices
+from agent.model.podresources import PodDevices
 from agent.model.queue import ClusterNode
 from agent.model.resource_claims import is_driver_name
 from agent.model.state import EMPTY_STATE, nodes_of
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.admission.device_preferences import advise_on_rejection
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.referral import name_devices

@@ -19,10 +19,7 @@ from agent.fleet.admission_inputs import AdmissionInputs
 from agent.fleet.allocation_details import AllocationDetails
 from agent.fleet.allocations import WAITING, Allocation
 from agent.fleet.rebuilt_state import RebuiltState
-from agent.fleet.room import NO_CPUS as NO_CPUS
-from agent.fleet.room import NO_DEVICES, SPLIT_WASTE, NUMARoom, find_free_cpus
-from agent.fleet.room import NO_NUMA_NODE as NO_NUMA_NODE
-from agent.fleet.room import Verdict as Verdict
+from agent.fleet.room import NO_DEVICES, NO_NUMA_NODE, SPLIT_WASTE, NUMARoom, Verdict, find_free_cpus
 from agent.fleet.shapes import Needs, Shape, find_needs
 from agent.model.cpuset import node_mask, union
 from agent.model.device_counts import CountedDevices, count_by_nodes

@@ -13,7 +13,7 @@ from agent.errors import BadInputError
 from agent.fleet.allocation_details import ALLOCATION_DETAILS, decode_allocation_details
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.fit import get_admission_inputs
-from agent.fleet.forecast import Change, Forecast, Report, Stage, Verdict, WatchedPod
+from agent.fleet.forecast import Change, Forecast, Report, Stage, WatchedPod
 from agent.fleet.nodes import (
     AGENT_LABEL,
     FOREIGN_OBJECT,
@@ -36,6 +36,7 @@ from agent.fleet.pending import (
 )
 from agent.fleet.preemptions import Preemptions, Victims
 from agent.fleet.ranking import Strategy, Usage, choose_strategy, rank
+from agent.fleet.room import Verdict
 from agent.fleet.shapes import Shape, decode_shape, needs_key
 from agent.fleet.status import AgentMode
 from agent.formats.parsing.fields import Field

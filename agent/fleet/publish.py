@@ -42,7 +42,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
 from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.reconcile.tokens.device_choice import DeviceInventory
 from agent.policy.room import free_for_new_pods
-from agent.policy.runtime_status import AgentRuntimeStatus as AgentRuntimeStatus
+from agent.policy.runtime_status import AgentRuntimeStatus
 
 # Kubernetes limits the total size of an object's annotations to 256 KiB. The rest is left for the keys, the heartbeat
 # and the annotations of other programs.

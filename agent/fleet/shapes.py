@@ -12,7 +12,7 @@ from agent.formats.parsing.fields import Field
 from agent.formats.parsing.json_text import compact
 from agent.formats.workloads.pods import JSONObject, decode_pod
 from agent.model.pod import MEMORY, PLACEMENT_ANNOTATIONS, Pod, QOSClass, most_at_once
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.reconcile.devices import asks_for_a_place, requested_device_resources, requested_tokens

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object, list_items
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 
 
 def list_active_pods(server: HTTPClient, node: str = "") -> Iterator[Object]:

@@ -17,7 +17,7 @@ from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
 from agent.kube.paged_list import Object
 from agent.kube.report_parts import MAX_ANSWER, MAX_LIST, encode_body
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 
 _BINDING_SECONDS = 1.0  # for a scheduler to see the change, and to bind the pods for which it has chosen the node
 _POLL_SECONDS = 0.25

@@ -13,7 +13,6 @@ from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import ContainerKind
 from agent.model.resource_claims import PodClaims
 from agent.model.state import Blocks
-from agent.model.token_resource import CPU_TOKENS as CPU_TOKENS
 
 # resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology. See `CountedDevices`.
 DeviceNodes: TypeAlias = Mapping[str, Sequence[NodeMask]]

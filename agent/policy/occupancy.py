@@ -36,7 +36,7 @@ from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.model.versions import ResizeRule
 from agent.policy.available import available, unrequested
-from agent.policy.cgroups.intents import has_slice
+from agent.policy.eligibility import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
@@ -50,10 +50,11 @@ from agent.policy.memorymanager.tables import (
 )
 from agent.policy.memorymanager.widened import add_mark
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.kai import gpu_request, labeled_preemptibility, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES, is_static_pod
+from agent.policy.reconcile.beside_kubelet import is_static_pod
 from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME

@@ -15,7 +15,7 @@ from agent.model.derived import IncrementalCache
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import NOTHING_PASSED, ContainerView, Passed, PassedDevices, PodResourcesView, PodView
 from agent.model.state import Blocks, Grants, MemoryBlock, State
-from agent.policy.cgroups.intents import has_slice
+from agent.policy.eligibility import has_slice
 from agent.policy.pods.qos import container_equivalent_guaranteed
 
 

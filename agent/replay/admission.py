@@ -18,8 +18,9 @@ from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import EMPTY_STATE, Grants, PodRecord
 from agent.policy.admission.placements import placements
-from agent.policy.admission.pod import admit, admit_pod
+from agent.policy.admission.pod import admit_pod
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import admit
 from agent.policy.allocation.shared_cpus import SpecialCPUs
 from agent.policy.grants import ResizeReservation, container_started, fresh, refit, remove
 from agent.policy.managers import Managers

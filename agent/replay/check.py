@@ -24,8 +24,8 @@ from agent.formats.workloads.pods import decode_pod
 from agent.model.cpuset import CPUSet, union
 from agent.model.pod import Container, most_at_once
 from agent.model.quantity import Quantity
-from agent.policy.admission.pod import NO_LOCALITY
 from agent.policy.allocation.pod_level import POD_SCOPE_REJECTION
+from agent.policy.allocation.scopes import NO_LOCALITY
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.refusal import TopologyAffinityError
 from agent.replay.runner import BAD_RECORD, JSONObject

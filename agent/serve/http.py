@@ -27,8 +27,7 @@ from agent.model.safe_text import visible
 from agent.serve.connections import HTTP
 from agent.serve.listener import Listener
 from agent.serve.loop import ServingLoop
-from agent.serve.ports import HTTPAddressError as HTTPAddressError
-from agent.serve.ports import bind_socket, to_address_error
+from agent.serve.ports import HTTPAddressError, bind_socket, to_address_error
 from agent.serve.routes import (
     VIA,
     AsyncPostRoute,

@@ -24,7 +24,8 @@ from google.protobuf.message import DecodeError
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_NODES, NodeMask
 from agent.model.device_counts import CountedDevices
-from agent.model.podresources import CPU_TOKENS, DeviceNodes, Passed, PassedDevices
+from agent.model.podresources import DeviceNodes, Passed, PassedDevices
+from agent.model.token_resource import CPU_TOKENS
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub

@@ -23,7 +23,7 @@ from typing import Any
 from agent.formats.workloads.node_pods import decode_node_pod
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.reconcile.observation import DesiredPod
 from benchmarks.daemon.big_node import precise_cpu_ms, resident_mib
 from benchmarks.harness.figure import Figure, Scale

@@ -34,8 +34,9 @@ from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.accounting.what_if import MAX_BYTES
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
-from agent.serve.http import HTTPAddressError, HTTPServer
+from agent.serve.http import HTTPServer
 from agent.serve.loop import ServingLoop
+from agent.serve.ports import HTTPAddressError
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import GRPCCertificates

@@ -13,7 +13,7 @@ from agent.formats.workloads.manifests import apply_defaults
 from agent.formats.workloads.pods import decode_pod
 from agent.kube.client import StatusError
 from agent.model.pod import QOSClass
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.qos import qos_class
 from agent.policy.pods.required_plugins import REQUIRED_PLUGINS, requires_pinfold

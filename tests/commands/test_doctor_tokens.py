@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from agent.commands.doctor import command
 from agent.device_plugin.directory import PluginDirectory
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
 from agent.serve.control_client import ControlClient
 from tests.kube.servers import pod_list, served

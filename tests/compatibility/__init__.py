@@ -1,1 +1,1 @@
-"""Tests of the promises to users of earlier releases: Python names and stored formats."""
+"""Tests of the promises to users of earlier releases: the Python client and stored formats."""

@@ -19,7 +19,7 @@ import pytest
 from agent.device_plugin.directory import PluginDirectory
 from agent.device_plugin.follower import keep_earlier_ids
 from agent.device_plugin.registration import RegistrationError, switch
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.proto import deviceplugin_v1beta1_pb2 as api
 from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
 from tests.device_plugin.node import plugin_node, tokens

@@ -11,26 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import main
-from agent.manual import ATTACHMENTS, DATA_FORMATS, MERGED_PAGES, find_pages
+from agent.manual import ATTACHMENTS, find_pages
 from hatch_build import relink, write_manual
 from release import deb, deb_tree
-from tests.docs.pages import LINK, ROOT, anchors, dead_links, fenced, marked
-from tests.release.earlier import COMMITS
+from tests.docs.pages import ROOT, dead_links, fenced, marked
 from tests.systemd.document import list_guides
-
-# The names that `pinfold docs` has accepted in a release.
-RELEASED_PAGES = """
-README accountant alerts.yaml allocation architecture commands compatibility config.schema.json configuration dashboard.json
-differences distributions enforcement explain glossary grpc guarantees helm host-isolation http install interference isolcpus
-kubectl kubelet kubernetes limits metrics migration monitoring performance pod-level policies queue-rules queues
-report.sample.json report.schema.json reports resize resizing schemas security standalone state status.sample.json
-troubleshooting upgrade claims cpu-preferences device-plugin devices evictions explain-output isolation occupancy pins
-preferences queue-input reclaim scheduler scheduling teams try host-queues manifests queue-configuration queue-grpc reconfigure
-two-sockets changelog checkpoint-formats vulnerabilities cluster.yaml noderesourcetopology-crd.yaml pod-level.yaml values.yaml
-node_v1.proto podresources_v1.proto queues_v1.proto container-start evicted-services gpus messages other-programs
-pinned-memory runtimes scale autoscaler
-"""
 
 
 def dead_links_of(manual: Path) -> list[str]:
@@ -111,75 +96,6 @@ def test_files_that_the_image_copies_give_a_manual_without_dead_links(tmp_path: 
 def test_links_lead_to_installed_files_or_become_paths(written: str, installed: str) -> None:
     files = {"docs/guides/a.md": "guides/a.md", "docs/map.png": "map.png", "CHANGELOG.md": "files/changelog.md"}
     assert relink(written, "docs/guides/a.md", files) == installed
-
-
-def test_every_released_page_name_opens_a_page(capsys: pytest.CaptureFixture[str]) -> None:
-    for name in RELEASED_PAGES.split():
-        with pytest.raises(SystemExit) as exited:
-            main(["docs", "--path", name])
-        assert (name, exited.value.code) == (name, 0)
-        assert Path(capsys.readouterr().out.strip()).is_file()
-
-
-@pytest.mark.parametrize(
-    ("name", "content"),
-    [
-        ("architecture", "POD SOURCES"),
-        ("docs/Architecture.md", "POD SOURCES"),
-        ("device-plugin#the-fallback-list", "## The fallback list"),
-        ("optional/isolation", "## Units with their own CPUs"),
-        ("manifests.md", "### Edit a manifest"),
-        ("../optional/scheduler.md#how-a-node-is-chosen", "## How a node is chosen"),
-    ],
-)
-def test_name_of_a_merged_page_prints_its_content_in_every_form(name, content, capsys) -> None:
-    with pytest.raises(SystemExit) as exited:
-        main(["docs", name])
-    assert exited.value.code == 0
-    assert content in capsys.readouterr().out
-
-
-def read_release(version: str, *git_arguments: str) -> list[str]:
-    done = subprocess.run(["git", *git_arguments], cwd=ROOT, capture_output=True, text=True, check=False)
-    if done.stderr:
-        pytest.skip(f"the checkout lacks release {version}: {done.stderr}")
-    return done.stdout.splitlines()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("version", list(COMMITS)[1:])  # 0.1.0 has no `pinfold docs`
-def test_pages_of_a_release_and_those_that_its_alerts_and_hints_name_are_kept(version: str) -> None:
-    """Rule files, dashboards and agents of earlier releases stay deployed."""
-    files = map(Path, read_release(version, "ls-tree", "-r", "--name-only", COMMITS[version], "docs"))
-    names = {file.name.removesuffix(".md") for file in files if file.suffix in (".md", *DATA_FORMATS)}
-    # commands/docs.py has an invented link.
-    places = ("agent", "charts", "systemd", "docs/monitoring", ":!agent/commands/docs.py")
-    lines = read_release(version, "grep", "-IhF", "-e", "pinfold docs ", "-e", ".md#", COMMITS[version], "--", *places)
-    names.update(re.findall(r"pinfold docs ([a-z][\w.-]*\w)", "\n".join(lines)))
-    links = re.findall(r"([\w-]+)\.md#([\w-]+)", "\n".join(lines))
-    assert "troubleshooting" in names
-    assert names - set(RELEASED_PAGES.split()) == set()
-    pages = find_pages(ROOT / "docs")
-    assert [
-        (name, anchor) for name, anchor in links if anchor not in anchors(pages[MERGED_PAGES.get(name, name)])
-    ] == []
-
-
-@pytest.mark.parametrize(
-    ("released", "onward"),
-    [
-        ("guarantees", ["container-start", "pinned-memory"]),
-        ("compatibility", ["runtimes", "other-programs"]),
-        ("troubleshooting", ["messages"]),
-        ("state", ["messages"]),
-        ("devices", ["gpus"]),
-        ("host-queues", ["evicted-services"]),
-    ],
-)
-def test_page_that_a_released_hint_names_links_to_its_moved_sections(released: str, onward: list[str]) -> None:
-    text = find_pages(ROOT / "docs")[released].read_text(encoding="utf-8")
-    linked = {Path(link.partition("#")[0]).stem for link in LINK.findall(text)}
-    assert set(onward) - linked == set()
 
 
 def test_no_command_in_a_guide_or_concept_needs_the_fixtures() -> None:

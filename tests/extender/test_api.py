@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from agent.cli import cli
 from agent.extender.api import MAX_REQUEST_BYTES
 from agent.extender.cluster import WAKE_ANNOTATION
-from agent.fleet.forecast import NO_CPUS
+from agent.fleet.room import NO_CPUS
 from agent.formats.served.heartbeat import Heartbeat
 from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient

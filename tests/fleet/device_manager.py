@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 
 from agent.model.pod import ContainerKind, ResourceRequirements
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName

@@ -9,7 +9,7 @@ from agent.fleet.fit import NodeFit, evaluate_workload_fit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.workloads import Workload, decode_workloads
 from agent.formats.queues.queue_objects import decode_node
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from tests.fleet.agents import Worker
 
 GPU = "example.com/gpu"

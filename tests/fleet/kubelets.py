@@ -7,8 +7,9 @@ from dataclasses import replace
 
 from agent.fleet.placement import PodPlacer, decode_pending_pod
 from agent.formats.workloads.pods import encode_pod
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
 from agent.model.state import Resize, ResizeState
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens

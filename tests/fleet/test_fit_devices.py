@@ -17,7 +17,8 @@ from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.formats.workloads.pods import encode_pod
 from agent.model.cpuset import CPUSet
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.tokens.cpu_tokens import count_free_tokens
 from tests.fleet.agents import Worker

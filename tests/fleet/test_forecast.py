@@ -15,7 +15,8 @@ from agent.fleet.forecast import AWAITS_REPORT, PREEMPTING, Forecast
 from agent.fleet.placement import UNREADABLE
 from agent.fleet.room import NO_DEVICES, NO_NUMA_NODE
 from agent.model.pod import CPU_PREFERENCES, PREDICTED_PLACEMENT
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.devices import is_awaiting
 from tests.fleet.agents import NOW, small
 from tests.fleet.kubelets import GPU, Node, document, job, pending, requested

@@ -20,9 +20,10 @@ from agent.formats.workloads.pod_templates import decode_templates
 from agent.formats.workloads.pods import encode_pod
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU_PREFERENCES
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
 from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.model.state import FirstGrant, nodes_of
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.reconcile.devices import asks_for_a_place, misaligned, requested_tokens
 from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens

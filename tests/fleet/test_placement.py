@@ -12,8 +12,9 @@ import pytest
 from agent.fleet import allocations
 from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
-from agent.fleet.forecast import AWAITS_REPORT, NO_CPUS, NO_NUMA_NODE, PREEMPTING
+from agent.fleet.forecast import AWAITS_REPORT, PREEMPTING
 from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, PodPlacer
+from agent.fleet.room import NO_CPUS, NO_NUMA_NODE
 from agent.formats.served.heartbeat import Heartbeat
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
@@ -21,7 +22,7 @@ from agent.model.occupancy import Pinning
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import NodeDevices
 from agent.model.state import Resize, ResizeState
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from tests.fleet.agents import NOW, Worker, agent_pod, small
 from tests.policy.cpu_machines import regular
 from tests.support.extender_cluster import Cluster, pending, pinned

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.fleet.fit import FitVerdict
-from agent.fleet.forecast import NO_CPUS
+from agent.fleet.room import NO_CPUS
 from tests.fleet.agents import Worker, small
 from tests.fleet.fitting import fit_on_node, spec
 from tests.support.extender_cluster import Cluster, pinned

@@ -7,7 +7,7 @@ import pytest
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.token_withdrawal import withdraw_tokens
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from tests.kube.servers import served
 
 SPEC = {"containers": [{"resources": {"limits": {CPU_TOKENS: "2"}}}]}

@@ -6,7 +6,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.kubelet_texts import write_sentences
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.memorymanager.hugepages import HugepagesInUse, MissingHugepages
 from agent.policy.node_fit import OutOfResource

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet
 from agent.model.state import Epoch, PodRecord, Resize, ResizeState, State
-from agent.policy.admission.pod import admit, admit_pod
+from agent.policy.admission.pod import admit_pod
+from agent.policy.allocation.scopes import admit
 from agent.policy.available import available
 from agent.policy.cpumanager.static import affine_cpus
 from agent.policy.grants import fresh

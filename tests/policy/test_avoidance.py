@@ -9,7 +9,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import PodDevices
 from agent.model.state import FirstGrant, nodes_of
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.avoidance import with_confined_cpus
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.grants import fresh

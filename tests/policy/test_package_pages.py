@@ -9,7 +9,7 @@ import pytest
 
 import agent.policy.admission
 import agent.policy.reconcile
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.reconcile.observation import DesiredPod
 from tests.policy.nodes import machine, managers, pod

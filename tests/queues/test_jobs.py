@@ -7,10 +7,10 @@ from dataclasses import replace
 from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, ResourceQuantities
-from agent.moved.earlier import jobs_of
 from agent.queues.rules.charge import ChargeOptions
+from agent.queues.rules.options import Profile
 from agent.queues.rules.workloads import Directory
-from agent.queues.scheduler.jobs import Job, job_named
+from agent.queues.scheduler.jobs import Job, job_named, jobs_of_members, members_of
 from agent.queues.scheduler.room import JobPod
 
 GROUPS = Directory.of(pod_groups=[PodGroup("ns", "pg", "team", min_member=2)])
@@ -25,6 +25,10 @@ def member(name: str, phase: str, cpu: str = "1", group: str = "pg") -> Pod:
         "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}],
     }
     return decode_pod({"metadata": metadata, "spec": spec, "status": {"phase": phase}})
+
+
+def jobs_of(pods: list[Pod], directory: Directory, options: ChargeOptions) -> list[Job]:
+    return jobs_of_members(members_of(pods, directory, options), directory, options, Profile.V0_18)
 
 
 def cpus(*millis: float) -> list[ResourceQuantities]:

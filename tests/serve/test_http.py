@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.serve.http import HTTPAddressError, HTTPLimits, HTTPServer
+from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
+from agent.serve.ports import HTTPAddressError
 from agent.serve.routes import Request, Response
 from tests.support.waiting import wait_until
 

@@ -10,8 +10,8 @@ from agent.model.cpuset import CPUSet, node_ids
 from agent.model.machine import CPUTopology, Machine
 from agent.model.pod import Container, Pod, ResourceRequirements
 from agent.model.state import Grants
-from agent.policy.admission.pod import admit
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
 

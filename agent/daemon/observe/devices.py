@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, TypeVar
 from agent.daemon.decide.state import StateManager
 from agent.log import log_event
 from agent.model.plurals import format_count
-from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PassedDevices
+from agent.model.podresources import NO_DEVICES, NodeDevices, PassedDevices
 from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.state import PodProblem, State
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.devices import (
     DEVICES_ELSEWHERE,
     advance_waits,

@@ -92,9 +92,6 @@ class QueueObjectError(BadInputError):
         self.key = re.split(r"[.\[\]]+", error.path.rstrip("]"))[-1]  # the name of the invalid field
 
 
-UnknownKey = ObjectWarning  # the released name
-
-
 @dataclass(frozen=True, slots=True)
 class QueueObjects:
     """The queue-related objects decoded from a set of documents."""

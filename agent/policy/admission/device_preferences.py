@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from agent.model.pod import CPU_PREFERENCES, ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS, PodDevices
+from agent.model.podresources import PodDevices
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.eligibility import exclusive_requests

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
-from agent.model.podresources import CPU_TOKENS
 from agent.model.quantity import ZERO
 from agent.model.queue import Preemptibility
 from agent.model.spelling import is_similar
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.allocation.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests

@@ -13,9 +13,9 @@ from itertools import islice
 from typing import Any
 
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, LOAD_BALANCING, PREFER_ISOLATED
-from agent.model.podresources import CPU_TOKENS
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.spelling import is_similar
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_preemptibility
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.known_keys import (

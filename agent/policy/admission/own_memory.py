@@ -15,8 +15,8 @@ from agent.model.pod import Container, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Grants, nodes_of
 from agent.policy.admission.lint import describe_container
-from agent.policy.admission.pod import admit
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import admit
 from agent.policy.managers import Managers
 from agent.policy.topologymanager.devices import device_hints
 from agent.policy.topologymanager.options import TopologyScope

@@ -15,10 +15,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import PodPhase, State
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.allocation.scopes import NO_LOCALITY as NO_LOCALITY
-from agent.policy.allocation.scopes import UNALIGNED as UNALIGNED
-from agent.policy.allocation.scopes import admit as admit
-from agent.policy.allocation.scopes import check_minimum_shared_pool as check_minimum_shared_pool
+from agent.policy.allocation.scopes import admit
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove, without_reserved
 from agent.policy.managers import Managers

@@ -10,7 +10,6 @@ from typing import TypeAlias
 from agent.model.cpuset import CPUSet, node_ids
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.cgroups.pins import Pin
-from agent.policy.cgroups.settings import NO_LIMIT as NO_LIMIT  # a released name of this module
 from agent.policy.cgroups.settings import Observed, Settings, shares_differ
 
 KUBELET = "kubelet"  # the writer of a change that belongs to a resize; see `agent.policy.cgroups.resize_writes`

@@ -46,7 +46,7 @@ from agent.policy.cgroups.kubelet_quotas import (
 )
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, quota_of, shares_of
-from agent.policy.eligibility import has_slice as has_slice
+from agent.policy.eligibility import has_slice
 from agent.policy.grants import holds
 from agent.policy.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
 from agent.policy.peak import list_init_containers

@@ -18,11 +18,11 @@ from typing import NamedTuple, TypeAlias
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.model.state import CPUState, State
-from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Observed
 from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
+from agent.policy.eligibility import has_slice
 
 WINDOW_SECONDS = 60.0
 WHOLE_POD = ""  # used as the container name to refer to all CPUs of a pod-level allocation

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from agent.errors import BadInputError
-from agent.model.versions import ALIGN_BY_SOCKET as ALIGN_BY_SOCKET
-from agent.model.versions import CPU_OPTIONS
-from agent.model.versions import DISTRIBUTE_ACROSS_CORES as DISTRIBUTE_ACROSS_CORES
-from agent.model.versions import DISTRIBUTE_ACROSS_NUMA as DISTRIBUTE_ACROSS_NUMA
-from agent.model.versions import FULL_PCPUS_ONLY as FULL_PCPUS_ONLY
-from agent.model.versions import PREFER_UNCORE as PREFER_UNCORE
-from agent.model.versions import STRICT_RESERVATION as STRICT_RESERVATION
+from agent.model.versions import (
+    CPU_OPTIONS,
+    DISTRIBUTE_ACROSS_CORES,
+    DISTRIBUTE_ACROSS_NUMA,
+    FULL_PCPUS_ONLY,
+    PREFER_UNCORE,
+)
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import parse_bool, quote
 

@@ -10,11 +10,12 @@ from typing import Protocol
 from agent.model.cpuset import format_list, node_mask, union_of
 from agent.model.derived import without_key
 from agent.model.pod import Pod
-from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDevices
+from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.problems import describe_failure
 from agent.model.quantity import Quantity
 from agent.model.resource_claims import NO_CLAIMS, ClaimedDevice
 from agent.model.state import Grants, PodRecord, Resize, State
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.admission.advice import AdmissionTrials, advised
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.explain import Derivation, contain_search_errors, derive

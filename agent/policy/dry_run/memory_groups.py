@@ -22,7 +22,7 @@ from agent.model.plurals import format_count, format_numa_nodes, join_names
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import NodeDevices, PodDevices
 from agent.model.state import FirstGrant, Grants, PodPhase, PodRecord, State, nodes_of
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.grants import remove_all
 from agent.policy.managers import Managers

@@ -17,9 +17,9 @@ from agent.model.pod import (
     LOAD_BALANCING,
     PREFER_ISOLATED,
 )
-from agent.model.podresources import CPU_TOKENS
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.spelling import SEPARATORS, is_similar
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.pods import kai
 from agent.policy.pods.host_workloads import UNIT_ANNOTATION
 

@@ -16,8 +16,7 @@ from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shor
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason
 from agent.policy.grants import holds
-from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
-from agent.policy.pod_sources import source_traits
+from agent.policy.pod_sources import KUBELET_SOURCES, source_traits
 from agent.policy.pods.cpu_preferences import change_record
 from agent.policy.pods.metadata import with_queue_metadata_of
 from agent.policy.pods.qos import pod_qos

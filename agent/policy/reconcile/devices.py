@@ -18,10 +18,11 @@ from agent.model.cpuset import CPUSet, NodeMask, format_list
 from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_nodes, select_devices
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
+from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.problems import describe_failure
 from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.admission.device_preferences import add_misalignment_advice
 from agent.policy.allocation.device_causes import (
     describe_remote_memory,

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 from agent.model.cpuset import CPUSet, union
 from agent.model.state import Grants, PodProblem, PodRecord, PolicyInForce
-from agent.policy.cpumanager.options import STRICT_RESERVATION
+from agent.model.versions import STRICT_RESERVATION
 from agent.policy.go_text import parse_bool
 
 DEFAULT_TOLERANCE_BYTES = 64 << 20

@@ -12,8 +12,7 @@ from operator import ge
 
 from agent.model.occupancy import PendingPod
 from agent.model.queue import ResourceQuantities
-from agent.policy.reconcile.queue_gate import Answer
-from agent.policy.reconcile.queue_gate import QueueVerdict as QueueVerdict
+from agent.policy.reconcile.queue_gate import Answer, QueueVerdict
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.mistakes import advise_on_unknown_queue, describe_wrong_queue
 from agent.queues.accounting.node_report import NodeReport, ReportedPod, charge_of_reported

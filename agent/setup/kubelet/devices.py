@@ -15,7 +15,8 @@ from agent.config.schema import POLICIES, Config
 from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError
 from agent.model.machine import Machine
-from agent.model.podresources import CPU_TOKENS, DeviceNodes
+from agent.model.podresources import DeviceNodes
+from agent.model.token_resource import CPU_TOKENS
 from agent.process.own_pod import hint_for_deployment
 from agent.setup.kubelet.advice import advise_kubelet_change
 

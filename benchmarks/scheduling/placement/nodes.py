@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from agent.fleet.publish import AgentRuntimeStatus, StatusBuilder
+from agent.fleet.publish import StatusBuilder
 from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from agent.formats.served.node_resource_topology import encode_node_resource_topology
 from agent.formats.workloads.node_pods import decode_node_pod
@@ -21,7 +21,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
 from agent.node.machine.topology import read_topology
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
@@ -29,6 +29,7 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.runtime_status import AgentRuntimeStatus
 from agent.process.worker import RetryLoop
 from benchmarks.scheduling.placement.control_plane import APPLY, MERGE, PODS, TOPOLOGIES, ControlPlane
 from tests.support.waiting import wait_until

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import cli
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.proto import deviceplugin_v1beta1_pb2 as api
 from tests.device_plugin.kubelet import DeviceManager
 from tests.device_plugin.node import Node as PluginNode

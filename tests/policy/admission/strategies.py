@@ -12,7 +12,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.state import Grants
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import container_started, fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope

@@ -10,7 +10,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.state import EMPTY_STATE
 from agent.policy.admission.advice import advised
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
 from tests.policy.cpu_machines import drawn, regular

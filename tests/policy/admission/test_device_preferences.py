@@ -15,7 +15,8 @@ from agent.formats.queues.queue_objects import decode_node
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU_PREFERENCES
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import start
 from agent.policy.reconcile.devices import misaligned

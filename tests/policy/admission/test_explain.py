@@ -13,8 +13,8 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, Grants, PodRecord, State
 from agent.policy.admission.explain import MAX_CANDIDATES, Derivation, Nearest, derive
-from agent.policy.admission.pod import admit
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import admit
 from agent.policy.managers import Managers, start
 from agent.policy.node_fit import NodeCapacity
 from tests.policy.cpu_machines import regular

@@ -11,7 +11,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import CPUTopology
 from agent.model.pod import Container, Pod
 from agent.model.state import CPUState, Grants, MemoryBlock
-from agent.policy.admission.pod import admit, check_minimum_shared_pool
+from agent.policy.allocation.scopes import admit, check_minimum_shared_pool
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import container_started, fresh, remove
 from agent.policy.refusal import AllocationError

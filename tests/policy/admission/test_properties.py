@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet, node_ids
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from agent.model.pod import Pod
 from agent.model.state import Grants
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import container_started, fresh, remove
 from agent.policy.managers import Managers
 from tests.policy.admission.reference_admission import ReferenceNode

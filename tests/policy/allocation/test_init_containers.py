@@ -14,9 +14,9 @@ from agent.model.machine import RawCPU, discover
 from agent.model.pod import ContainerKind
 from agent.model.podresources import PodDevices
 from agent.model.state import CPUState, Grants, MemoryState, State, nodes_of
-from agent.policy.admission.pod import admit
 from agent.policy.allocation.init_containers import is_better_aligned
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import admit
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, remove

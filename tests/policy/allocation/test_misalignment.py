@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from agent.policy.admission.pod import admit
 from agent.policy.admission.referral import with_referral
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import admit
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
 from tests.policy.cpu_machines import regular

@@ -14,7 +14,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.podresources import NodeDevices
 from agent.model.state import State
 from agent.policy.admission.explain import Nearest, derive
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh, remove
 from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens
 from agent.policy.reconcile.tokens.device_choice import DeviceInventory

@@ -16,7 +16,7 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import EMPTY_STATE, Grants, PodRecord
 from agent.policy.admission.lint import EXCEEDS_POD_LIMIT, lint_pod
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.cgroups.intents import CgroupOptions, Intents, list_exclusive_containers, released
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT

@@ -14,7 +14,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerKind, Pod
 from agent.model.state import FirstGrant, Grants, ResizeState, Shortfall
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.available import available
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import fresh, init_containers_ended

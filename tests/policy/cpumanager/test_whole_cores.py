@@ -13,7 +13,7 @@ from agent.model.pod import ContainerKind
 from agent.model.state import Epoch, FirstGrant, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.explain import derive
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.available import available
 from agent.policy.grants import fresh
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned

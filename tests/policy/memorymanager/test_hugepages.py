@@ -7,7 +7,7 @@ import pytest
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, asks_for_hugepages, missing_hugepages

@@ -9,7 +9,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.state import Grants
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import container_started, fresh, refit, remove
 from agent.policy.managers import ManagerConfig, Managers, start
 from agent.policy.memorymanager.static import MachineState

@@ -13,7 +13,7 @@ from agent.model.cpuset import union
 from agent.model.derived import without_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import FirstGrant, Grants
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet, node_ids, node_mask
 from agent.model.podresources import PodDevices
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.topologymanager.devices import DeviceHints, device_hints
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ProviderHints

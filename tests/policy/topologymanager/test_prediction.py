@@ -14,7 +14,7 @@ from agent.formats.stored.redaction import Redaction
 from agent.model.cpuset import CPUSet, node_ids
 from agent.model.pod import CPU_PREFERENCES, PREDICTED_PLACEMENT
 from agent.model.podresources import PodDevices
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh
 from agent.policy.pods.metadata import with_decision_metadata
 from agent.policy.topologymanager.devices import device_hints

@@ -9,7 +9,7 @@ from itertools import combinations
 import pytest
 
 from agent.model.cpuset import node_ids
-from agent.policy.admission.pod import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import fresh, remove
 from agent.policy.managers import StartError, start
 from tests.policy.nodes import machine, managers, pod

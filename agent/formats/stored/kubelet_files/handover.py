@@ -43,9 +43,7 @@ from agent.model.state import (
     ResizeState,
     State,
 )
-from agent.model.versions import parse_minor_version
-from agent.policy.cpumanager.options import FULL_PCPUS_ONLY as FULL_PCPUS_ONLY  # a released name of this module
-from agent.policy.cpumanager.options import STRICT_RESERVATION
+from agent.model.versions import STRICT_RESERVATION, parse_minor_version
 from agent.policy.go_text import parse_bool
 from agent.policy.memorymanager.static import MachineState
 from agent.policy.memorymanager.tables import count

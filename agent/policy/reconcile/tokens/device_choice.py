@@ -24,8 +24,9 @@ from agent.model.device_counts import (
     subtract_devices,
 )
 from agent.model.pod import Container, ContainerKind, Pod, QOSClass, most_at_once
-from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
+from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices, UnpinnedCPUs
 from agent.model.state import EMPTY_STATE, State
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.allocation.unpinned_gpus import count_unpinned_cpus, with_own_containers
 from agent.policy.cpumanager.static import exclusive_cpus

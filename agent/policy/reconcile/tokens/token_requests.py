@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from agent.model.pod import ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
 from agent.model.state import PodPhase, PodRecord, State
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.pod_sources import source_traits

@@ -9,8 +9,9 @@ from dataclasses import replace
 import pytest
 
 from agent.model.cpuset import CPUSet
-from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.podresources import NodeDevices
 from agent.model.state import PodPhase
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.tokens.cpu_tokens import count_free_tokens, decide_tokens

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.model.podresources import CPU_TOKENS
+from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.tokens.token_requests import TokenRequest, classify_token_requests
 from tests.fleet.agents import Worker
 from tests.policy.cpu_machines import regular

@@ -83,6 +83,10 @@ install_wheels "$python" --dry-run --ignore-installed --report /dev/null ||
     die "the wheels do not fit this host; the bundle $(grep '^needs' BUNDLE.txt)"
 
 "$python" -m venv --without-pip "$prefix"
+# pip deletes the files in RECORD before it installs. An evicted service could start while one of these two is missing.
+for record in "$prefix"/lib/python*/site-packages/pinfold-*.dist-info/RECORD; do
+    [ ! -f "$record" ] || sed -i -e '\#^pinfold/__init__.py,#d' -e '\#^agent/node/state/holds.py,#d' "$record"
+done
 install_wheels "$prefix/bin/python" --upgrade --force-reinstall
 share=$prefix/share
 

@@ -16,7 +16,14 @@ from agent.fleet.status import SCHEMA, parse_annotation
 from agent.formats.parsing.fields import Field, integer, numbered
 from agent.formats.parsing.json_text import compact
 from agent.formats.stored.decision_record import encode_core_facts
-from agent.formats.stored.state import decode_grants, decode_record, decode_set, encode_grants, encode_record
+from agent.formats.stored.state import (
+    decode_grants,
+    decode_record,
+    decode_set,
+    encode_grants,
+    encode_record,
+    migrate_record_to_schema_4,
+)
 from agent.model.pod import Pod, PodStatus
 from agent.model.podresources import DeviceNodes, NodeDevices
 from agent.model.state import CPUState, Grants, MemoryState, PodRecord, State
@@ -142,6 +149,8 @@ def _decode_bytes_by_numa_node(value: object, path: str) -> Mapping[int, int]:
 
 
 def _decode_waiting_pod(fields: Field) -> PodRecord:
+    if "was_resized" not in fields:  # the annotation was stored with the records of state schema 3
+        migrate_record_to_schema_4(fields)
     record, uid = decode_record(fields, strict=False), fields["uid"].text()
     desired, actual = (pod and replace(pod, uid=uid, name=uid) for pod in (record.resize.desired, record.resize.actual))
     resize = replace(record.resize, desired=desired, actual=actual)

@@ -55,6 +55,8 @@ _VENV_FILES = (
     "bin/[Aa]ctivate.*",
 )
 _VENV_DIRECTORIES = ("include/python3*", "include", "lib/python3*/site-packages")
+# An upgrade takes these out of pip's list of files. See `agent.node.state.holds`.
+_LINK_TARGETS = ("pinfold/__init__.py", "agent/node/state/holds.py")
 _VENV_DISTRIBUTIONS = ("pip", "setuptools")
 _ONLY_WITH_THE_PACKAGE = f"""\
 # Written by the Debian package, because this unit in /etc stays after `apt remove pinfold`.
@@ -138,6 +140,7 @@ class Environment:
             if name == "pinfold" or not is_shared
             for file in each.files or ()
         }
+        files |= {Path(site, name) for site in sites for name in _LINK_TARGETS}
         files |= {each for path in files for each in path.parent.glob(f"__pycache__/{path.stem}.*.pyc")}
         directories = set()
         if not is_shared:

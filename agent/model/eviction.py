@@ -72,7 +72,7 @@ class Eviction:
     grace_seconds: int = DEFAULT_GRACE_SECONDS
     signalled_seconds: float = 0.0  # when the victim was told to stop; 0 if it has not been yet
     service: str = ""  # the systemd service to start when the victim is admitted again
-    units: tuple[SavedUnit, ...] = ()  # all units to start then; 0.4.0 knows only `service`
+    units: tuple[SavedUnit, ...] = ()  # all units to start then; if empty, only `service`
     idle_units: tuple[str, ...] = ()  # the inactive units that these want, which stay inactive
     clients: tuple[SavedUnit, ...] = ()  # the running services that want them; started only if they have failed
     phase: EvictionPhase = EvictionPhase.STOPPING

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 from agent.model.cpuset import CPUSet
+from agent.model.derived import without_key
 
 FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
+WORDS = "state.pinfold.dev/obligations"
 cpus = CPUSet.parse
 
 
@@ -14,6 +17,9 @@ def assert_nothing_lost(old, new, path=""):
     """Assert that every value of a stored JSON document is in its new encoding, which may have more fields."""
     if isinstance(old, dict):
         for key in old.keys() - {"schema"}:
+            if key == "annotations" and WORDS in old[key]:  # each release's tests check the fields that replace it
+                assert new.get(key, {}) == without_key(old[key], WORDS), path
+                continue
             assert key in new, f"{path}.{key}"
             assert_nothing_lost(old[key], new[key], f"{path}.{key}")
     elif isinstance(old, list):
@@ -21,6 +27,16 @@ def assert_nothing_lost(old, new, path=""):
             assert_nothing_lost(*pair, f"{path}[{index}]")
     else:
         assert new == old, path
+
+
+def restore_links(directory, state_directory):
+    """Create the links in the directory's `links.json`, and the file of the installation to which they lead."""
+    target = directory / "installed/agent/node/state/holds.py"
+    target.parent.mkdir(parents=True)
+    target.touch()
+    (state_directory / "evicted").mkdir()
+    for name, text in json.loads((directory / "links.json").read_bytes()).items():
+        (state_directory / name).symlink_to(text.replace("PREFIX", str(directory / "installed")))
 
 
 def as_text(resources):

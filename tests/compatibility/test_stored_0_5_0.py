@@ -12,7 +12,7 @@ from agent.node.services import lacks_inhibitor_check
 from agent.node.state.evictions import EvictionsFile
 from agent.node.state.files import FileOps
 from agent.node.state.holds import inhibitor_path, list_inhibitors
-from tests.compatibility.stored import FIXTURES, assert_nothing_lost
+from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
 from tests.daemon.queued_host import QueuedHost, queue
 from tests.device_plugin.node import plugin_node
 from tests.mistakes.queue_host import FileHost, queue_object
@@ -67,11 +67,9 @@ def test_evictions_file_loses_nothing(tmp_path):
 def test_evicted_service_cannot_start_during_the_upgrade_and_returns_with_its_units(tmp_path):
     host = QueuedHost(tmp_path, queue("prod", 4, priority=200), queue("research", 3))
     shutil.copytree(STORED / "evicted", tmp_path, dirs_exist_ok=True)
-    (host.directory / "evicted").mkdir()
-    for name, target in json.loads((tmp_path / "links.json").read_bytes()).items():
-        (host.directory / name).symlink_to(target.replace("PREFIX", str(FIXTURES.parent)))
+    restore_links(tmp_path, host.directory)
     asserted_path = host.directory / "evicted/pin.batch"
-    assert list_inhibitors(host.directory) == {"pin.batch"}  # the links lead to a file that this release still has
+    assert list_inhibitors(host.directory) == {"pin.batch"}
     host.now += 60
     host.start()
     try:

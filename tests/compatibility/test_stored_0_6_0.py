@@ -81,7 +81,10 @@ def test_evictions_file_keeps_its_clients(tmp_path):
         (),
     )
     file.save([eviction])
-    assert_nothing_lost(json.loads(stored.read_bytes()), json.loads(file.path.read_bytes()))
+    assert file.read() == (eviction,)
+    old = json.loads(stored.read_bytes())
+    old["evictions"][0]["idleUnits"] = []  # it has only the clients
+    assert_nothing_lost(old, json.loads(file.path.read_bytes()))
 
 
 def test_evicted_service_returns(tmp_path):

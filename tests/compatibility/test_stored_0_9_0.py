@@ -7,9 +7,15 @@ import shutil
 
 import pytest
 
+from agent.fleet.allocation_details import decode_allocation_details
 from agent.formats.stored import state as state_file
+from agent.model.eviction import SavedUnit
+from agent.node.state.evictions import EvictionsFile
+from agent.node.state.files import FileOps
+from agent.node.state.holds import list_inhibitors
 from agent.policy.reconcile.observation import DesiredPod
-from tests.compatibility.stored import FIXTURES, assert_nothing_lost
+from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
+from tests.daemon.queued_host import QueuedHost, queue
 from tests.kube.sources.pods_service import Kubelet, serving
 from tests.policy.reconcile.granted_node import Node
 from tests.support.agents import running
@@ -21,11 +27,54 @@ def read_state(directory):
     return state_file.decode((STORED / directory / "pinfold_state").read_bytes())
 
 
-@pytest.mark.parametrize("directory", ["deleted", "resized"])
+@pytest.mark.parametrize("directory", ["deleted", "resized", "words", "evicted/state"])
 def test_state_file_loses_nothing(directory):
     data = (STORED / directory / "pinfold_state").read_bytes()
     again = state_file.encode(state_file.decode(data))
     assert_nothing_lost(json.loads(data.splitlines()[1]), json.loads(again.splitlines()[1]))
+
+
+def test_words_of_the_annotation_become_fields():
+    records = json.loads(state_file.encode(read_state("words")).splitlines()[1])["pods"]
+    assert {each["uid"]: (each["obligations"], each["was_resized"], each["is_force_deleted"]) for each in records} == {
+        "misaligned": (["alignment", "exclusive-cpus", "whole-cores"], False, False),
+        "rebooted": (["reallocation", "resize"], False, False),
+        "deleted": ([], False, True),
+    }
+    annotations = [each["pod"]["metadata"].get("annotations") for each in records]
+    assert annotations == [None, {"pinfold.dev/unplaced": "wait"}, None]
+
+
+def test_allocation_details_say_which_waiting_pod_was_resized():
+    waiting = decode_allocation_details((STORED / "kubernetes/allocation-details.json").read_text()).waiting
+    facts = {uid: (record.was_resized, dict(record.pod.annotations)) for uid, record in waiting.items()}
+    assert facts == {"short": (True, {}), "waits": (False, {})}
+
+
+def test_clients_of_an_eviction_get_their_own_field(tmp_path):
+    shutil.copy(STORED / "evicted/state/evictions", tmp_path)
+    file = EvictionsFile(tmp_path, FileOps())
+    (eviction,) = file.load()
+    assert eviction.clients == (SavedUnit("web.service", was_enabled=True), SavedUnit("report.service"))
+    file.save([eviction])
+    saved = json.loads(file.path.read_bytes())
+    assert (saved["schema"], saved["evictions"][0]["idleUnits"], file.read()) == (2, ["backup.service"], (eviction,))
+
+
+def test_agent_converts_the_links_of_an_evicted_service_which_later_returns(tmp_path):
+    host = QueuedHost(tmp_path, queue("prod", 4, priority=200), queue("research", 3))
+    shutil.copytree(STORED / "evicted", tmp_path, dirs_exist_ok=True)
+    restore_links(tmp_path, host.directory)
+    host.now += 60
+    host.start()
+    try:
+        shutil.rmtree(tmp_path / "installed")
+        assert (list_inhibitors(host.directory), host.workloads.actions) == ({"pin.batch"}, [])
+        assert [path.name for path in host.directory.iterdir() if path.is_symlink()] == ["installed_program"]
+        host.delete("urgent")
+        assert (list_inhibitors(host.directory), host.workloads.actions) == (set(), [("start", "batch.service")])
+    finally:
+        host.kill()
 
 
 def test_only_the_pods_whose_sizes_have_changed_count_as_resized():

@@ -1,4 +1,4 @@
-"""An eviction as JSON, in the file `evictions` and in `pinfold status -o json`. 0.4.0 ignores the fields that it lacks."""
+"""An eviction as JSON, in the file `evictions` and in `pinfold status -o json`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,6 @@ from typing import Any
 from agent.formats.parsing.fields import Field
 from agent.formats.status_types import EvictionEntry, SavedUnitEntry
 from agent.model.eviction import CANCEL_REASON, Eviction, EvictionPhase, SavedUnit
-
-# The file keeps schema 1 for a rollback: it lists each client among `idleUnits`, behind a prefix that no unit name can have.
-_CLIENT_PREFIXES = {False: "client", True: "enabled client"}
 
 
 def encode_eviction(eviction: Eviction) -> EvictionEntry:
@@ -38,16 +35,25 @@ def encode_eviction(eviction: Eviction) -> EvictionEntry:
 
 
 def encode_stored_eviction(eviction: Eviction) -> dict[str, Any]:
-    """Encode an eviction for the file."""
-    encoded: dict[str, Any] = dict(encode_eviction(eviction))
-    del encoded["clients"]
-    encoded["idleUnits"] += [f"{_CLIENT_PREFIXES[client.was_enabled]} {client.name}" for client in eviction.clients]
-    return encoded
+    """Encode an eviction for the file, which has more than the name of each client."""
+    return {**encode_eviction(eviction), "clients": list(map(_encode_unit, eviction.clients))}
+
+
+def migrate_eviction_to_schema_2(eviction: Field) -> None:
+    """Move the clients to their own field. Schema 1 lists them in `idleUnits`, as "client NAME" or "enabled client NAME"."""
+    idle_units, clients = [], []
+    for entry in eviction.get("idleUnits").elements():
+        prefix, _, name = entry.text().rpartition(" ")
+        if prefix:
+            clients.append(_encode_unit(SavedUnit(name, was_enabled=prefix == "enabled client")))
+        else:
+            idle_units.append(name)
+    if isinstance(eviction.value, dict):
+        eviction.value.update(idleUnits=idle_units, clients=clients)
 
 
 def decode_eviction(field: Field) -> Eviction:
     """Decode the output of `encode_stored_eviction`. Raises FieldError, or ValueError for an unknown phase."""
-    entries = [entry.text().rpartition(" ") for entry in field.get("idleUnits").elements()]
     return Eviction(
         pod=field["pod"].text(),
         queue=field["queue"].text(),
@@ -63,15 +69,15 @@ def decode_eviction(field: Field) -> Eviction:
         signalled_seconds=_decode_seconds(field["signalledSeconds"]),
         service=field["service"].text(),
         units=tuple(map(_decode_unit, field.get("units").elements())),
-        idle_units=tuple(name for prefix, _, name in entries if not prefix),
-        clients=tuple(SavedUnit(name, prefix == _CLIENT_PREFIXES[True]) for prefix, _, name in entries if prefix),
+        idle_units=tuple(name.text() for name in field["idleUnits"].elements()),
+        clients=tuple(map(_decode_unit, field["clients"].elements())),
         phase=EvictionPhase(field["phase"].text()),
     )
 
 
 def describe_pending_starts(eviction: EvictionEntry) -> Iterator[str]:
     """Say which units an encoded eviction will start, and how to cancel that."""
-    units = eviction.get("units", ())  # older agents do not send this field
+    units = eviction["units"]
     pending = [unit for unit in units if not unit["cancelled"]]
     if pending:
         yield f"started when it returns: {', '.join(unit['name'] for unit in pending)}"
@@ -80,7 +86,7 @@ def describe_pending_starts(eviction: EvictionEntry) -> Iterator[str]:
         yield f"to cancel that, run `systemctl {command} {shlex.quote(first['name'])}`" + (
             "; likewise, disable any other enabled unit, or use `mask --runtime`" if pending[1:] else ""
         )
-    if pending and (clients := eviction.get("clients")):
+    if pending and (clients := eviction["clients"]):
         yield f"started then if they have failed: {', '.join(clients)}"
     if cancelled := [unit["name"] for unit in units if unit["cancelled"]]:
         yield f"not started, because {CANCEL_REASON}: {', '.join(cancelled)}"

@@ -1,7 +1,7 @@
 """Encodes and decodes the state file `pinfold_state`: two lines of JSON, a header and a payload.
 
-    {"schema":3,"bytes":<length of the payload>,"sha256":"<of the payload, as stored>"}
-    {"schema":3,"epoch":...,"generation":...,...}
+    {"schema":4,"bytes":<length of the payload>,"sha256":"<of the payload, as stored>"}
+    {"schema":4,"epoch":...,"generation":...,...}
 
 The header format is the same in every schema, so any version can distinguish a torn write from a newer file. The
 schema number is in both lines, so a corrupted digit in the header is detected as damage. Any change to the
@@ -27,7 +27,7 @@ from agent.formats.parsing.fields import Field, FieldError, integer, mapping, nu
 from agent.formats.parsing.json_text import JSONText, compact, encode_member, encode_object, join_object_members
 from agent.formats.workloads.pods import decode_pod, encode_pod
 from agent.model.cpuset import CPUListError, CPUSet, NodeMask, format_list
-from agent.model.derived import IncrementalCache, without_key
+from agent.model.derived import IncrementalCache
 from agent.model.pod import Pod
 from agent.model.state import (
     Affinity,
@@ -52,10 +52,10 @@ from agent.model.state import (
 )
 from agent.policy.pod_sources import KUBELET_SOURCES
 
-E = TypeVar("E", PodPhase, ResizeState)
+E = TypeVar("E", PodPhase, ResizeState, Obligation)
 T = TypeVar("T")
 
-SCHEMA = 3
+SCHEMA = 4
 MAX_BYTES = 64 << 20  # 1,000 pods with every field set need less than 8 MiB
 _HEADER = re.compile(rb'\{"schema":([1-9]\d{0,8}),"bytes":(\d{1,9}),"sha256":"([0-9a-f]{64})"\}(?:\n|\Z)', re.ASCII)
 
@@ -78,10 +78,7 @@ class NewerStateError(AgentError):
     state: the part of the state that this version can decode, or None.
     """
 
-    hint = (
-        "install the pinfold version that wrote the file; to downgrade, run `pinfold checkpoint export` with that version "
-        "and `pinfold checkpoint import` with this one"
-    )
+    hint = "install the pinfold version that wrote the file, or a later one"
 
     def __init__(self, schema: int, state: State | None) -> None:
         super().__init__(f"the file has schema {schema}, but this version supports only up to schema {SCHEMA}")
@@ -228,7 +225,39 @@ def _migrate_to_schema_3(payload: object) -> None:
             resize.setdefault("shortfall", [])
 
 
-_MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_to_schema_2, 2: _migrate_to_schema_3}
+def _migrate_to_schema_4(payload: object) -> None:
+    """Migrate a state payload to schema 4 by giving each pod `obligations`, `was_resized` and `is_force_deleted`."""
+    for record in Field(payload)["pods"].elements():
+        migrate_record_to_schema_4(record)
+
+
+def migrate_record_to_schema_4(record: Field) -> None:
+    """Turn the words that schema 3 has in an annotation of the pod into fields of the record. Raises BadInputError.
+
+    Schema 3 has a word for a resize or a forced deletion only where the other fields suggest the opposite.
+    """
+    pod, resize = _decode_pod(record["pod"]), record.get("resize")
+    annotation = "state.pinfold.dev/obligations"
+    words = pod.annotations.get(annotation, "").split(",")
+
+    requests = resize["generation"].count() - 1 if resize.present else 0
+    has_finished_request = requests > (1 if resize.get("desired").present else 0)
+    is_terminating = record["phase"].text() == PodPhase.TERMINATING and record["source"].text() in KUBELET_SOURCES
+    is_renamed = pod.name.endswith(f".deleted-{pod.uid[:8]}")
+
+    if isinstance(annotations := record["pod"].get("metadata").get("annotations").value, dict):
+        annotations.pop(annotation, None)
+    if isinstance(fields := record.value, dict):
+        fields["obligations"] = [known.value for known in Obligation if known in words]
+        fields["was_resized"] = "resized" in words or (has_finished_request and "not-resized" not in words)
+        fields["is_force_deleted"] = "force-deleted" in words or (is_terminating and is_renamed)
+
+
+_MIGRATIONS: Mapping[int, Callable[[object], None]] = {
+    1: _migrate_to_schema_2,
+    2: _migrate_to_schema_3,
+    3: _migrate_to_schema_4,
+}
 
 
 def _decode_known_fields(payload: object) -> State | None:
@@ -301,11 +330,7 @@ def _decode_policy(policy: Field, *, strict: bool) -> PolicyInForce:
     )
 
 
-# These fields are words in an annotation of the pod. Older releases reject a new field, but ignore a new word.
-_IN_ANNOTATION = {"obligations", "was_resized", "is_force_deleted"}
-_OBLIGATIONS = "state.pinfold.dev/obligations"
-_RESIZED, _NOT_RESIZED, _FORCE_DELETED = "resized", "not-resized", "force-deleted"
-_RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) - _IN_ANNOTATION | {"uid"}
+_RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) | {"uid"}
 _FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
     frozenset(field.name for field in dataclass_fields(kind))
     for kind in (FirstGrant, Resize, Shortfall, Affinity, PodProblem)
@@ -315,16 +340,16 @@ _FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
 def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
     """Encode a pod record as an element of the state's `pods`. Unset fields are omitted."""
     resize, first = record.resize, record.first
-    annotations = dict(without_key(record.pod.annotations, _OBLIGATIONS))  # a user cannot set it
-    if words := _list_words(record):
-        annotations[_OBLIGATIONS] = ",".join(words)
     encoded: dict[str, Any] = {
         "uid": uid,
         "phase": record.phase,
         "admitted_seconds": record.admitted_seconds,
         "source": record.source,
         "fingerprint": record.fingerprint,
-        "pod": encode_pod(replace(record.pod, annotations=annotations)),
+        "pod": encode_pod(record.pod),
+        "obligations": sorted(record.obligations),
+        "was_resized": record.was_resized,
+        "is_force_deleted": record.is_force_deleted,
         "first": {
             "cpus": encode_sets(first.cpus),
             "memory": _encode_container_memory(first.memory),
@@ -342,27 +367,6 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         if mark is not None:
             encoded[name] = {"reason": mark.reason, "message": mark.message}
     return encoded
-
-
-def _list_words(record: PodRecord) -> list[str]:
-    """A fact needs a word only where it differs from its default, so the records of older releases stay as they are."""
-    words: list[str] = sorted(record.obligations)
-    if record.was_resized != _was_resized_by_default(record):
-        words.append(_RESIZED if record.was_resized else _NOT_RESIZED)
-    if record.is_force_deleted and not _is_force_deleted_by_default(record):
-        words.append(_FORCE_DELETED)
-    return words
-
-
-def _was_resized_by_default(record: PodRecord) -> bool:
-    """Return whether the pod had a resize request that no longer waits. Releases up to 0.8.0 stored no more than that."""
-    requests = record.resize.generation - 1
-    return requests > (record.resize.desired is not None)
-
-
-def _is_force_deleted_by_default(record: PodRecord) -> bool:
-    is_terminating = record.phase is PodPhase.TERMINATING and record.source in KUBELET_SOURCES
-    return is_terminating and record.pod.name.endswith(f".deleted-{record.pod.uid[:8]}")
 
 
 def _encode_resize(resize: Resize) -> dict[str, Any]:
@@ -397,11 +401,11 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
     """
     if strict:
         fields.only(_RECORD)
-    pod = _decode_pod(fields["pod"])
-    words = pod.annotations.get(_OBLIGATIONS, "").split(",")
-    record = PodRecord(
-        pod=replace(pod, annotations=without_key(pod.annotations, _OBLIGATIONS)),
-        obligations=frozenset(known for known in Obligation if known in words),
+    return PodRecord(
+        pod=_decode_pod(fields["pod"]),
+        obligations=frozenset(_decode_enum(Obligation, each) for each in fields["obligations"].elements()),
+        was_resized=bool(fields["was_resized"].boolean()),
+        is_force_deleted=bool(fields["is_force_deleted"].boolean()),
         phase=_decode_enum(PodPhase, fields["phase"]),
         admitted_seconds=fields["admitted_seconds"].number(),
         source=fields["source"].text(),
@@ -412,9 +416,6 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
         unplaced=_decode_optional_field(fields, "unplaced", _decode_pod_problem),
         degraded=_decode_optional_field(fields, "degraded", _decode_pod_problem),
     )
-    was_resized = _RESIZED in words or (_NOT_RESIZED not in words and _was_resized_by_default(record))
-    is_force_deleted = _FORCE_DELETED in words or _is_force_deleted_by_default(record)
-    return replace(record, was_resized=was_resized, is_force_deleted=is_force_deleted)
 
 
 def _decode_optional_field(parent: Field, name: str, decode: Callable[[Field], T]) -> T | None:

@@ -1,6 +1,6 @@
 """The file `evictions`: the reclaim decisions, each saved before its victim is told to stop.
 
-It is not a part of the state file, so that earlier releases can still read that.
+Queues are optional, so their data is not in the state file. Damage to this file therefore loses no allocation.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from pathlib import Path
 
 from agent.errors import AgentError
 from agent.formats.parsing.fields import Field, FieldError
-from agent.formats.stored.evictions import decode_eviction, encode_stored_eviction
+from agent.formats.stored.evictions import decode_eviction, encode_stored_eviction, migrate_eviction_to_schema_2
 from agent.model.eviction import Eviction
 from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
 
 NAME = file_names.EVICTIONS
-_SCHEMA = 1
+_SCHEMA = 2
 _MAX_BYTES = 16 << 20
 
 
@@ -50,8 +50,11 @@ class EvictionsFile:
         """Return the saved evictions, and change nothing. Raises EvictionsFileError."""
         try:
             root = Field(json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES)))
-            if (schema := root["schema"].integer()) != _SCHEMA:
-                raise root["schema"].error(f"is {schema}, but this version supports only {_SCHEMA}")
+            if not 1 <= (schema := root["schema"].integer()) <= _SCHEMA:
+                raise root["schema"].error(f"is {schema}, but this version supports only 1 to {_SCHEMA}")
+            if schema == 1:
+                for eviction in root["evictions"].elements():
+                    migrate_eviction_to_schema_2(eviction)
             return tuple(map(decode_eviction, root["evictions"].elements()))
         except FileNotFoundError:
             return ()

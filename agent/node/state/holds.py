@@ -1,25 +1,23 @@
 """Start inhibitors: the links that keep evicted services from starting, also at boot and while the agent is down.
 
-The drop-in of a pin has `AssertPathExists=!STATE/evicted/UID`. That path is a link to the anchor, which is a link to this
-module. The path stops existing, and so the service can start, as soon as nothing is left that would remove it:
+The drop-in of a pin has `AssertPathExists=!STATE/evicted/UID`. That path is a link to the anchor, which is a link to the
+installed `pinfold/__init__.py`. The path stops existing, and so the service can start, as soon as nothing is left that would
+remove it: when the state directory or the program is deleted.
 
-- The state directory is deleted.
-- This module is deleted, by any kind of removal, or by the installation of a release that lacks it.
-- An earlier release that is installed elsewhere saves the state, as it does before it starts a victim again. It takes the
-  anchor for the remains of an interrupted save, and deletes it.
-
-Do not move or rename this module: an upgrade would then let every evicted service start.
+An upgrade must keep the anchor's target, or every evicted service could start. Stored links can also lead to
+`agent/node/state/holds.py` until an agent has converted them, so debian/rules and release/install.sh keep that path too.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
 from agent.node.state import file_names
 from agent.node.state.files import FileOps, sync_directory
+
+_PROGRAM = Path(__file__).absolute().parents[3] / "pinfold" / "__init__.py"
 
 
 def inhibitor_path(state_directory: Path, uid: str) -> Path:
@@ -48,21 +46,27 @@ def set_inhibitors(state_directory: Path, uids: Collection[str], files: FileOps)
     is_changed = not present.issubset(uids)
     if uids:
         directory.mkdir(0o700, exist_ok=True)
-        is_changed |= _link(anchor, Path(__file__).absolute(), files)
+        if _link(anchor, _PROGRAM, state_directory, files):
+            sync_directory(files, state_directory)  # before a link that is in force leads to it
+            is_changed = True
     for uid in uids:
-        is_changed |= _link(directory / uid, Path("..", anchor.name), files)
-    if not uids and anchor.is_symlink():
-        files.unlink(anchor)
+        is_changed |= _link(directory / uid, Path("..", anchor.name), state_directory, files)
     if is_changed:
         sync_directory(files, directory)
         sync_directory(files, state_directory)
+    if (former := state_directory / file_names.FORMER_INHIBITOR_ANCHOR).is_symlink():
+        files.unlink(former)
+    if not uids and anchor.is_symlink():
+        files.unlink(anchor)
 
 
-def _link(path: Path, target: Path, files: FileOps) -> bool:
-    """Make `path` a link to `target`, and return whether it was not one before."""
+def _link(path: Path, target: Path, state_directory: Path, files: FileOps) -> bool:
+    """Make `path` a link to `target` in one atomic step, and return whether it was not one before."""
     if path.is_symlink() and path.readlink() == target:
         return False
-    if os.path.lexists(path):
-        files.unlink(path)
-    path.symlink_to(target)
+    new = state_directory / file_names.NEXT_LINK
+    if files.exists(new):
+        files.unlink(new)
+    new.symlink_to(target)
+    files.rename(new, path)
     return True

@@ -1,7 +1,7 @@
 """The file `queue_rejections`: the waiting manifest pods that a valid queue has rejected.
 
-Their rejections stand if the agent restarts while the queues cannot be read. The file is not a part of the state file, so
-that earlier releases can still read that.
+Their rejections stand if the agent restarts while the queues cannot be read. Queues are optional, so their data is not
+in the state file.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tells an edit of a manifest's labels and annotations from one that recreates the pod.
 
-A stored fingerprint covers all metadata, as in every release, so that neither an upgrade nor a rollback recreates a pod.
+A stored fingerprint covers all metadata, as in every release, so that an upgrade recreates no pod.
 The rest of a manifest is unchanged if it has that fingerprint again with the labels and annotations of the pod's record.
 """
 

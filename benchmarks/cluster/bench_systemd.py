@@ -1,14 +1,13 @@
 """A pinned pod's arrival and departure beside shared pods, on cgroup v2 with the systemd driver, in a virtual machine.
 
-Needs root and `make packages`. pinfold, the static kubelet, and 0.4.0 with `enforcement.systemd: none` take turns with the
-same pods in one boot. All daemons run on one CPU. Without KVM, the guest's clock counts instructions, one per nanosecond, so that
+Needs root and `make packages`. pinfold and the static kubelet take turns with the same pods in one boot.
+All daemons run on one CPU. Without KVM, the guest's clock counts instructions, one per nanosecond, so that
 neither the emulator's speed nor the host's load affects it. Its times are not those of a real machine.
 """
 
 from __future__ import annotations
 
 import json
-import shutil
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -26,10 +25,9 @@ from benchmarks.harness.row import Reference, Row, Target
 from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.inside_kubelet import IMAGE
-from tests.node_vm.inside_pool_change import BASELINE, DAEMONS, DIRECT, KUBELET, PINFOLD
+from tests.node_vm.inside_pool_change import DAEMONS, KUBELET, PINFOLD
 from tests.node_vm.machine import KVM, Hardware, accelerator
 from tests.node_vm.scenario import build_job, list_missing_prerequisites, run_scenario
-from tests.release.earlier import extract_release
 
 Record = Mapping[str, Any]  # one round: "pods", "side", and the counters of "idle", "arrival" and "departure"
 Series = tuple[int, str, int]  # shared pods, side, rounds
@@ -41,7 +39,7 @@ _STEP_SECONDS = 4 * 3600.0
 def rows(scale: Scale) -> Iterator[Row]:
     few, many, rounds = scale.pick((_FEW, _MANY, _ROUNDS), (1, 2, 1))
     plan = [(few, side, rounds) for side in (PINFOLD, KUBELET)]
-    plan += [(many, side, rounds) for side in (PINFOLD, DIRECT, KUBELET)]
+    plan += [(many, side, rounds) for side in (PINFOLD, KUBELET)]
     with TemporaryDirectory(prefix="bench-systemd-") as directory:
         yield from compare(measure(plan, Path(directory)))
 
@@ -54,7 +52,6 @@ def measure(plan: Sequence[Series], directory: Path, *, only_starts: bool = Fals
         files = [
             *packages.list_node_programs(),
             busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
-            _pack_previous_release(directory),
             directory / "plan.json",
         ]
     except pytest.skip.Exception as reason:
@@ -67,12 +64,6 @@ def measure(plan: Sequence[Series], directory: Path, *, only_starts: bool = Fals
         raise WrongResultError(f"{seen['error']}\n{seen['logs'][-4000:]}")
     records: list[Record] = seen["measure"]
     return records
-
-
-def _pack_previous_release(directory: Path) -> Path:
-    source = extract_release(BASELINE, directory / "release", "agent")
-    (source / "agent").rename(source / "previous")
-    return Path(shutil.make_archive(str(directory / "previous"), "tar", source))
 
 
 def _select_hardware() -> Hardware:
@@ -128,26 +119,25 @@ _MEASURES: Mapping[str, tuple[str, Callable[[Sequence[Record]], list[float]]]] =
 }
 _MOST_CALLS = 6
 MOST_START_RATIO = 1.15
-_MOST_RATIOS = {_NODE_TIME: 0.5, _AGENT_TIME: 1.0, _START: MOST_START_RATIO}  # beside the most pods
+_MOST_RATIOS = {_NODE_TIME: 0.5, _START: MOST_START_RATIO}  # beside the most pods
 
 
 def compare(records: Sequence[Record]) -> Iterator[Row]:
-    """Return a row for each measure, number of pods and side with an agent."""
+    """Return a row for each measure and number of pods."""
     series: dict[tuple[int, str], list[Record]] = {}
     for record in records:
         series.setdefault((record["pods"], record["side"]), []).append(subtract_idle_work(record, records))
     most_pods = max(pods for pods, _ in series)
     for what, (unit, list_values) in _MEASURES.items():
-        baseline = DIRECT if what in (_AGENT_TIME, _CALLS) else KUBELET
         for (pods, side), own in series.items():
-            if side in (KUBELET, baseline):
+            if side == KUBELET:
                 continue
             reference = target = None
-            if (pods, baseline) in series:
-                reference = Reference(baseline, Figure.of(list_values(series[pods, baseline])))
-            if side == PINFOLD and what == _CALLS:
+            if what == _CALLS:
                 target = Target(f"at most {_MOST_CALLS}", "p50", _MOST_CALLS)
-            elif (pods, side) == (most_pods, PINFOLD) and reference is not None and what in _MOST_RATIOS:
-                ratio = _MOST_RATIOS[what]
-                target = Target(f"ratio at most {ratio}", "p50", ratio * reference.figure.p50)
+            elif what != _AGENT_TIME and (pods, KUBELET) in series:
+                reference = Reference(KUBELET, Figure.of(list_values(series[pods, KUBELET])))
+                if pods == most_pods and what in _MOST_RATIOS:
+                    ratio = _MOST_RATIOS[what]
+                    target = Target(f"ratio at most {ratio}", "p50", ratio * reference.figure.p50)
             yield Row(f"{what}, {pods} pods, {side}", Figure.of(list_values(own)), unit, reference, target, "p50")

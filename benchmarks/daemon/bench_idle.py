@@ -35,7 +35,7 @@ from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.large_node.idle import USAGE, Usage, measure_idle_agent
 from benchmarks.large_node.namespaces import run_in_namespaces
 from benchmarks.large_node.options import LARGE, SMALL, Options
-from tests.release.earlier import COMMITS, PREVIOUS
+from tests.release.earlier import PREVIOUS
 
 CONTAINERFILE = "examples/kubernetes/Containerfile"
 SIZE = replace(LARGE, numa_nodes=6, pinned_pods=60, fractional_pods=40, burstable_pods=150, arrivals=5)
@@ -50,7 +50,7 @@ input()
 def rows(scale: Scale) -> Iterator[Row]:
     now, before, libraries = list[Usage](), list[Usage](), list[float]()
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(2) as pool:
-        release = checkout(Path(directory, PREVIOUS), "agent", CONTAINERFILE, commit=COMMITS[PREVIOUS])
+        release = checkout(Path(directory, PREVIOUS), "agent", CONTAINERFILE)
         for _ in range(scale.pick(3, 1)):
             ours, theirs = pool.map(partial(_measure_agent, scale), (ROOT, release))
             now.append(ours)

@@ -1,4 +1,4 @@
-"""Startup CPU time of the agent in its image, compared with the image of release 0.1.0.
+"""Startup CPU time of the agent in its image, compared with the image of the previous release.
 
 Both images are built from their own Containerfile on the cluster tests' substitute for the base image, which like the
 official one has no bytecode for the standard library. Each agent has its DaemonSet's sources and a read-only root.
@@ -19,10 +19,11 @@ from benchmarks.harness.baseline import checkout
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import CannotRunError
-from benchmarks.harness.row import Reference, Row, Target
+from benchmarks.harness.row import Reference, Row
 from benchmarks.soak.api_server import Pods, api_server
 from tests.e2e.images import base_archive
 from tests.kube.servers import pod_list, served
+from tests.release.earlier import PREVIOUS
 from tests.support.agents import TWO_SOCKETS, Agent
 from tests.support.ports import reserve_port
 from tests.systemd.cache import memory_directory
@@ -49,17 +50,15 @@ def rows(scale: Scale) -> Iterator[Row]:
         kubelet = stack.enter_context(served(lambda asked, to: to.json(pod_list())))
         baseline = checkout(folder / "checkout")
         _buildah(folder, "pull", f"docker-archive:{base_archive()}")
-        sources = {"manifests": None, "kubelet": {"url": kubelet.url}}
+        sources = {"manifests": None, "kubelet": {"url": kubelet.url}, "apiserver": {"url": f"http://127.0.0.1:{port}"}}
         reports = {"unplacedAnnotations": True, "nodeResourceTopology": False, "placementAnnotations": False}
-        watching = {**sources, "apiserver": {"url": f"http://127.0.0.1:{port}"}}
-        agents = (
-            _agent(folder / "now", _image(folder, ROOT, stack), sources=watching, reports={"kubernetes": reports}),
-            _agent(folder / "baseline", _image(folder, baseline, stack), sources=sources),
-        )
+        agents = [
+            _agent(folder / name, _image(folder, tree, stack), sources=sources, reports={"kubernetes": reports})
+            for name, tree in (("now", ROOT), ("baseline", baseline))
+        ]
         took = [[_start(agent) for agent in agents] for _ in range(scale.pick(15, 1))]
     measured, before = (Figure.of(each) for each in zip(*took, strict=True))
-    reference, target = Reference("0.1.0", before), Target("half of that", "p50", before.p50 / 2)
-    yield Row("CPU time until ready", measured, reference=reference, target=target, compared="p50")
+    yield Row("CPU time until ready", measured, reference=Reference(PREVIOUS, before), compared="p50")
 
 
 def _buildah(folder: Path, *arguments: str | Path) -> str:

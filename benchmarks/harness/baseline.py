@@ -1,4 +1,4 @@
-"""Extracts a release, by default 0.1.0, from this repository's history, as a baseline for comparisons."""
+"""Extracts the previous release from this repository's history, as a baseline for comparisons."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from pathlib import Path
 
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import CannotRunError
+from tests.release.earlier import COMMITS, PREVIOUS
 
-BASELINE = "cebf10e"
 
-
-def checkout(directory: Path, *paths: str, commit: str = BASELINE) -> Path:
+def checkout(directory: Path, *paths: str) -> Path:
     """Extract the release, or only some paths of it, into a new directory. Raises CannotRunError."""
+    commit = COMMITS[PREVIOUS]
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True, check=False)
     if archive.returncode:
         raise CannotRunError(f"needs a git clone with commit {commit}")

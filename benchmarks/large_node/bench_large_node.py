@@ -1,4 +1,4 @@
-"""Container starts on a large, busy node, compared with release 0.6.0. Needs root.
+"""Container starts on a large, busy node, compared with the previous release. Needs root.
 
 The node has 768 CPUs, 16 NUMA nodes, 450 units, 2,000 IRQs and 250 pods: 120 Burstable, 30 Guaranteed with fractions
 of a CPU, and 100 pinned with a shared sidecar. Pods arrive one at a time, are replaced, come in a burst of 8, and start
@@ -34,9 +34,8 @@ from benchmarks.large_node.journal import Activity
 from benchmarks.large_node.namespaces import measure
 from benchmarks.large_node.options import LARGE, SMALL, Options, Phase, Variant
 from benchmarks.large_node.replay import PinnedStart, Step
-from tests.release.earlier import COMMITS
+from tests.release.earlier import PREVIOUS
 
-RELEASE = "0.6.0"
 PHASES = {
     Variant.DEFAULT: tuple(Phase),
     Variant.HOST_ISOLATION: (Phase.ARRIVALS, Phase.TURNOVER, Phase.BURST),
@@ -66,7 +65,7 @@ def rows(scale: Scale) -> Iterator[Row]:
     size = scale.pick(LARGE, SMALL)
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        release = checkout(directory / RELEASE, "agent", commit=COMMITS[RELEASE])
+        release = checkout(directory / PREVIOUS, "agent")
         for variant, phases in scale.pick(PHASES, _QUICK_PHASES).items():
             now = measure(Options(size, variant, phases), directory)
             before = measure(Options(size, variant, phases, release), directory)
@@ -95,9 +94,11 @@ def _list_starts(steps: Iterable[Step]) -> list[PinnedStart]:
 
 
 def _compare(variant: Variant, now: _Figures, before: _Figures) -> Iterator[Row]:
-    def row(what: str, select: Callable[[_Figures], Figure], target: Target | None, unit: str = "") -> Row:
-        statistic = target.statistic if target else "p50"
-        return Row(f"{variant}: {what}", select(now), unit, Reference(RELEASE, select(before)), target, statistic)
+    def row(
+        what: str, select: Callable[[_Figures], Figure], target: Target | None, unit: str = "", compared: str = "p50"
+    ) -> Row:
+        statistic = target.statistic if target else compared
+        return Row(f"{variant}: {what}", select(now), unit, Reference(PREVIOUS, select(before)), target, statistic)
 
     pods = f"of {now.pod_wait_ms.count} pinned pods, those that start"
     yield row(f"{pods} on other CPUs than their own", lambda run: run.unpinned, _NONE)
@@ -114,6 +115,5 @@ def _compare(variant: Variant, now: _Figures, before: _Figures) -> Iterator[Row]
         yield row("scans of units for an allocation", lambda run: run.allocation_scans, Target("at most 1", "most", 1))
         yield row("scans of units for all other pod events", lambda run: run.other_scans, _NONE)
     for word, statistic in (("median", "p50"), ("longest", "most")):
-        quarter = Target(f"a quarter of {RELEASE}'s", statistic, before.container_wait_ms.at(statistic) / 4)
-        yield row(f"{word} wait of a container", lambda run: run.container_wait_ms, quarter, "ms")
+        yield row(f"{word} wait of a container", lambda run: run.container_wait_ms, None, "ms", statistic)
     yield row("wait of all containers of a pinned pod", lambda run: run.pod_wait_ms, None, "ms")

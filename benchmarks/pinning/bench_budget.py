@@ -1,4 +1,4 @@
-"""The work that the shared containers of a pod get done within its CPU limit, beside release 0.6.0, in a virtual machine.
+"""The work that the shared containers of a pod get done within its CPU limit, beside the previous release, in a virtual machine.
 
 Needs root and `make packages`. The unit of work is what one thread of the pod's exclusive container does in the same time.
 """
@@ -16,7 +16,7 @@ from benchmarks.harness.row import Reference, Row
 from tests.node_vm.inside_budget import BASELINE, PODS, THREADS, TURNS
 from tests.node_vm.machine import Hardware
 from tests.node_vm.scenario import build_job, list_missing_prerequisites, run_scenario
-from tests.release.earlier import pack_release
+from tests.release.earlier import PREVIOUS, pack_release
 
 _BLOCKS, _CPU_SECONDS, _THROTTLED = range(3)
 
@@ -39,7 +39,7 @@ def rows(scale: Scale) -> Iterator[Row]:
     with TemporaryDirectory(prefix="bench-budget-") as name:
         directory = Path(name)
         (directory / "samples.json").write_text(str(scale.pick(5, 1)))
-        files = [pack_release(BASELINE, directory), directory / "samples.json"]
+        files = [pack_release(PREVIOUS, directory).rename(directory / "previous.tar"), directory / "samples.json"]
         job = build_job(directory / "built", checks=())
         seen = run_scenario("inside_budget", job, directory, files, boots=[""], hardware=Hardware(step_seconds=3600))
     if "error" in seen:

@@ -36,7 +36,7 @@ from tests.support.waiting import wait_until
 
 SHARED, EXCLUSIVE = CPUSet.parse("0"), CPUSet.parse("1")
 OTHER_PODS = 30
-BASELINE_MILLIS = 500  # the request of the DaemonSet of 0.2.0, whose agent did not raise its own weight
+BASELINE_MILLIS = 500  # a request to compare with the DaemonSet's
 BUSY = {"kubepods/podbusy": 1500, "kubepods/burstable/podbusy": 500}  # the request of each busy pod
 AGENT_UID = "of-the-agent"
 SANDBOX_SECONDS = 0.3  # from a pod's binding until its sandbox runs; a kubelet needs 0.4 s or more

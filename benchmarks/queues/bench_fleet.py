@@ -1,7 +1,6 @@
-"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, compared with release 0.1.0. Takes about 20 minutes.
+"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, compared with the previous release.
 
-The API server and the agents are simulated on the same machine, so the latencies include waiting for a CPU. Each
-release is called by its own client: 0.1.0 with a client certificate, and the checkout with a token for each node.
+The API server and the agents are simulated on the same machine, so the latencies include waiting for a CPU.
 Every figure that is measured over time includes the idle cost.
 """
 
@@ -16,13 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.harness.baseline import BASELINE, checkout
+from benchmarks.harness.baseline import checkout
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.queues.fleet.accountant import Accountant, api_server
 from benchmarks.queues.fleet.agents import BEAT_SECONDS
 from benchmarks.queues.fleet.objects import Fleet, pod_group
+from tests.release.earlier import PREVIOUS
 
 Figures = dict[str, list[float]]
 
@@ -30,23 +30,21 @@ Figures = dict[str, list[float]]
 def rows(scale: Scale) -> Iterator[Row]:
     large, small = Fleet(scale.pick(5000, 20)), Fleet(scale.pick(200, 10))
     with tempfile.TemporaryDirectory() as name:
-        old = checkout(Path(name) / "baseline", "agent")
+        old = checkout(Path(name) / "baseline", "agent", "pinfold")
         few = measure(ROOT, small, scale)
         now, before = (measure(tree, large, scale) for tree in (ROOT, old))
 
     def pair(key: str, what: str, unit: str, statistic: str, goal: str = "", limit: float = 0.0) -> Iterator[Row]:
         """Yield one measurement for the large fleet, and then for the small one."""
-        reference = Reference(BASELINE, Figure.of(before[key])) if key in before else None
+        reference = Reference(PREVIOUS, Figure.of(before[key]))
         target = Target(goal, statistic, limit) if goal and not scale.quick else None
         yield Row(what, Figure.of(now[key]), unit, reference, target=target, compared=statistic)
         yield Row(f"{what}, with {small.nodes} nodes", Figure.of(few[key]), unit, compared=statistic)
 
-    yield from pair("start", "startup CPU time", "s", "least", "1/3 of the baseline", before["start"][0] / 3)
+    yield from pair("start", "startup CPU time", "s", "least")
     yield from pair("beats", "heartbeats of idle agents", "cores", "least", "<= 0.25", 0.25)
     yield from pair("beat", "CPU time of one heartbeat", "ms", "least")
-    yield from pair(
-        "query", "CPU time of a query for one queue", "ms", "p50", "1/50 of the baseline", min(before["query"]) / 50
-    )
+    yield from pair("query", "CPU time of a query for one queue", "ms", "p50")
     yield from pair(
         "event",
         "CPU time of a pod event",
@@ -85,14 +83,13 @@ def measure(tree: Path, fleet: Fleet, scale: Scale) -> Figures:
             with _load(accountant):
                 found["review"] = accountant.review_milliseconds(seconds)
             found["memory"] = [accountant.peak_mib()]
-            if tree == ROOT:
-                with accountant.replica().running() as standby, _load(accountant):
-                    found["forwarded"] = standby.review_milliseconds(seconds)
-                with ThreadPoolExecutor(1) as thread:
-                    search = thread.submit(accountant.get, "/v1/reclaim", {"job": "prod/job-0"})
-                    found["searching"] = accountant.review_milliseconds(seconds / 2)
-                    search.result()
-                found["search memory"] = [accountant.peak_mib()]
+            with accountant.replica().running() as standby, _load(accountant):
+                found["forwarded"] = standby.review_milliseconds(seconds)
+            with ThreadPoolExecutor(1) as thread:
+                search = thread.submit(accountant.get, "/v1/reclaim", {"job": "prod/job-0"})
+                found["searching"] = accountant.review_milliseconds(seconds / 2)
+                search.result()
+            found["search memory"] = [accountant.peak_mib()]
     return found
 
 
@@ -121,7 +118,7 @@ def _query_after_change(accountant: Accountant, team: int) -> None:
 
 
 def _pod_events(accountant: Accountant, scale: Scale) -> list[float]:
-    """Return the CPU time of single pod events. Each includes the interval at which 0.1.0 polls."""
+    """Return the CPU time of single pod events."""
     pause = scale.pick(2.5, 0.1)
 
     def event(number: int) -> None:

@@ -1,4 +1,4 @@
-"""CPU time of the search for victims, and of a new pod beside many waiting ones, compared with release 0.4.0."""
+"""CPU time of the search for victims, and of a new pod beside many waiting ones, compared with the previous release."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
+from tests.release.earlier import PREVIOUS
 
-_RELEASE = "2e76204e"
 _SEARCH_MS = 500.0
 _NEW_POD_MS = 300.0
 
@@ -25,11 +25,10 @@ _NEW_POD_MS = 300.0
 def rows(scale: Scale) -> Iterator[Row]:
     candidates, waiting, rounds = scale.pick((190, 200, 5), (24, 6, 1))
     with tempfile.TemporaryDirectory() as name:
-        release = checkout(Path(name) / "release", "agent", "benchmarks", "tests", commit=_RELEASE)
-        arguments = [str(candidates), str(waiting), str(rounds), "limit", "order"]
-        # The release searches for every pod that waits for room, which takes many minutes in all.
+        release = checkout(Path(name) / "release", "agent", "pinfold", "benchmarks", "tests")
+        arguments = [str(candidates), str(waiting), str(rounds), "limit", "order", "room"]
         with ThreadPoolExecutor() as pool:
-            now, before = pool.map(_probe, (ROOT, release), ([*arguments, "room"], arguments))
+            now, before = pool.map(lambda tree: _probe(tree, arguments), (ROOT, release))
     cases = (
         ("half", f"search for {candidates // 2} victims among {candidates} candidates", _SEARCH_MS),
         ("cache", "search for 16 CPUs on whole cores of one L3 cache", _SEARCH_MS),
@@ -39,12 +38,12 @@ def rows(scale: Scale) -> Iterator[Row]:
     )
     for key, what, limit in cases:
         target = None if scale.quick else Target(f"<= {limit:.0f}", "p50", limit)
-        reference = Reference("0.4.0", before[key]) if key in before else None
+        reference = Reference(PREVIOUS, before[key])
         yield Row(what, now[key], reference=reference, target=target, compared="p50")
 
 
 def _probe(tree: Path, arguments: list[str]) -> dict[str, Figure]:
-    command = [sys.executable, str(Path(__file__).with_name("reclaim_probe.py")), *arguments]
+    command = [sys.executable, "-m", "benchmarks.queues.reclaim_probe", *arguments]
     environment = {**os.environ, "PYTHONPATH": str(tree)}
     done = subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:

@@ -1,12 +1,11 @@
 """Measures reclaim on a simulated host with 256 CPUs, and prints the CPU seconds of each case as JSON.
 
-`bench_reclaim` runs this file in the directory of each release, so it must also work with 0.4.0.
+`bench_reclaim` runs each release's own copy of this file.
 The arguments are the numbers of candidates, waiting pods and rounds, and then the obstacles for `measure_new_pods`.
 """
 
 from __future__ import annotations
 
-import importlib
 import json
 import logging
 import sys
@@ -18,14 +17,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent import __version__
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.policy.reconcile.observation import Observation
+from agent.queues.host.reclaim import decide_evictions
+from agent.queues.host.trial import QueueInputs, Trial
 from benchmarks.harness.disks import disks
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
 from tests.node.machine.sysfs_tree import regular, write_tree
-
-# This is the path of 0.4.0, which later releases resolve at run time.
-QueueObjects = importlib.import_module("agent.formats.queue_objects").QueueObjects
 
 _MARKED = "preemptible"
 _NO_UID = {"uid": None}  # as in most manifests
@@ -51,12 +49,6 @@ def _start_host(machine: Path, running: int, *queues: Any) -> Iterator[QueuedHos
 def _search_victims(host: QueuedHost, gate: Any, waiting: list[Any]) -> Any:
     managers = host.manager.managers
     node = host.manager.node_capacity
-    if __version__ == "0.4.0":
-        earlier = importlib.import_module("agent.policy.reconcile.reclaim")
-        return earlier.decide_evictions(managers, node, host.state, Observation(), gate, waiting)
-    from agent.queues.host.reclaim import decide_evictions
-    from agent.queues.host.trial import QueueInputs, Trial
-
     return decide_evictions(Trial(managers, node, Observation(), QueueInputs(reclaim=gate)), host.state, waiting)
 
 
@@ -93,7 +85,7 @@ def measure_new_pods(machine: Path, waiting: int, rounds: int, obstacle: str) ->
     with _start_host(machine, running, prod, queue("a", running // 2 - 1), queue("b", running // 2 - 1)) as host:
         if obstacle == "order":
             host.put("own", "prod", room // 2)
-            host.put("first", "prod", room - 5)  # release 0.4.0 lets a few of the others overtake it
+            host.put("first", "prod", room - 5)
         least = 6 if obstacle == "order" else room + 10
         for number in range(waiting):
             host.write(f"wait{number}", "prod", least + number % 20, gib=64 + number, metadata=_NO_UID)

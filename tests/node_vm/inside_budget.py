@@ -15,7 +15,8 @@ from tests.node_vm.guest import JOB, install_unit, run_steps, sh, until
 from tests.node_vm.inside import manifest, pod, scope_of
 
 PERIOD_SECONDS = 10
-BASELINE = "0.6.0"
+BASELINE = "the previous release"
+PREVIOUS_TREE = Path("/opt/previous")
 THREADS = 5
 # the pod's limit, its exclusive CPUs, and its shared containers
 PODS = {"loader": (5, 1, 4), "example": (4, 2, 2), "small": (2, 1, 3)}
@@ -94,9 +95,9 @@ def start_pod(name, limit, exclusive, count):
 def restart_agent(side):
     """Run the agent of BASELINE, or else today's."""
     program = Path("/opt/pinfold/bin/pinfold")
-    text = program.read_text().replace(f"/opt/{BASELINE}:", "")
+    text = program.read_text().replace(f"{PREVIOUS_TREE}:", "")
     if side == BASELINE:
-        text = text.replace("PYTHONPATH=", f"PYTHONPATH=/opt/{BASELINE}:")
+        text = text.replace("PYTHONPATH=", f"PYTHONPATH={PREVIOUS_TREE}:")
     program.write_text(text)
     sh("systemctl", "restart", "pinfold")
 
@@ -134,7 +135,8 @@ def install():
     install_unit(
         f'cpuManagerPolicy: static\nreservedSystemCPUs: "0"\nenforcement: {{periodSeconds: {PERIOD_SECONDS}}}\n'
     )
-    sh("tar", "-xf", str(JOB / f"{BASELINE}.tar"), "-C", "/opt")
+    PREVIOUS_TREE.mkdir()
+    sh("tar", "-xf", str(JOB / "previous.tar"), "-C", str(PREVIOUS_TREE), "--strip-components=1")
     sh("systemctl", "start", "pinfold")
 
 

@@ -229,7 +229,7 @@ def raise_timeouts() -> None:
         ("node/cgroups/systemd", "TIMEOUT_SECONDS", 60),
         ("daemon/**/host_isolation", "_WAIT_SECONDS", 60),
     ):
-        (module,) = Path("/opt/pinfold/site/agent").glob(f"{name}.py")  # a baseline has other directories
+        (module,) = Path("/opt/pinfold/site/agent").glob(f"{name}.py")
         text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
         assert count == 1, f"{module} no longer defines {constant}"
         module.write_text(text)

@@ -29,8 +29,7 @@ from tests.node_vm.inside_kubelet import (
 )
 from tests.node_vm.inside_twin import start_agent
 
-BASELINE = "0.4.0"  # the last release that wrote every shared container
-PINFOLD, KUBELET, DIRECT = "pinfold", "static kubelet", f"{BASELINE} with direct writes"
+PINFOLD, KUBELET = "pinfold", "static kubelet"
 CONFIG = """\
 cpuManagerPolicy: static
 reservedSystemCPUs: "0-1"
@@ -100,15 +99,9 @@ def start() -> Any:
     MANIFESTS.mkdir(parents=True)
     edit_kubelet_config({"maxPods": 250, "reservedSystemCPUs": "0-1"})
     install_unit(CONFIG)
-    Path("/etc/pinfold/config.d").mkdir(exist_ok=True)
-    (SITE / "agent").rename(SITE / "current")
-    run("tar", "-xf", str(JOB / "previous.tar"), "-C", str(SITE))
-    for name in ("previous", "current"):
-        (SITE / name).rename(SITE / "agent")
-        raise_timeouts()
-        with (SITE / "agent/node/cgroups/systemd.py").open("a") as module:
-            module.write(COUNTER)
-        (SITE / "agent").rename(SITE / name)
+    raise_timeouts()
+    with (SITE / "agent/node/cgroups/systemd.py").open("a") as module:
+        module.write(COUNTER)
     start_probes()
     run("systemctl", "daemon-reload")
     run("systemctl", "start", "containerd")
@@ -124,15 +117,6 @@ def select_manager(side: str, reconcile_period: str = "10s") -> None:
     edit_kubelet_config({"cpuManagerPolicy": policy, "cpuManagerReconcilePeriod": reconcile_period})
     run("systemctl", "start", "kubelet")
     until(lambda: len(list_pods()) == len(list(MANIFESTS.iterdir())), "the kubelet", interval=2)
-
-
-def start_agent_of(side: str) -> None:
-    (SITE / "agent").unlink(missing_ok=True)
-    (SITE / "agent").symlink_to("current" if side == PINFOLD else "previous")
-    shutil.rmtree("/var/lib/pinfold", ignore_errors=True)
-    method = "none" if side == DIRECT else "auto"
-    Path("/etc/pinfold/config.d/systemd.yaml").write_text(f"enforcement: {{systemd: {method}}}")
-    start_agent()
 
 
 def list_neighbors() -> list[int]:
@@ -220,7 +204,8 @@ def run_series(series: int, count: int, side: str, rounds: int, *, only_starts: 
     select_manager(side, "1h" if only_starts else "10s")
     add_neighbors(count)
     if side != KUBELET:
-        start_agent_of(side)
+        shutil.rmtree("/var/lib/pinfold", ignore_errors=True)
+        start_agent()
     elif only_starts:
         time.sleep(WINDOW_SECONDS)  # it updates all containers once after its start
     neighbors = list_neighbors()

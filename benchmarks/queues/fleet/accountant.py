@@ -1,4 +1,4 @@
-"""An accountant process of one release for a simulated fleet, configured like that release's Deployment."""
+"""An accountant process of one release for a simulated fleet, configured like the chart's Deployment."""
 
 from __future__ import annotations
 
@@ -49,7 +49,6 @@ class Accountant:
         self._tree, self._directory = tree, directory
         self._ca = make_ca(directory)
         self._own = make_pair(self._ca, directory, "server", "accountant")
-        self._client = None if tree == ROOT else make_pair(self._ca, directory, "agents", "agents")
         self._webhook_port, self._api_port = reserve_port(), reserve_port()
         self._pid = 0
 
@@ -64,7 +63,7 @@ class Accountant:
         """Start the accountant, and enter the block once it is ready."""
         config = self._directory / f"{self._api_port}.json"
         config.write_text(json.dumps({"sources": {"apiserver": {"url": self.api.part.url}}, "queues": self._section()}))
-        with self._python("agent", "queues", "serve", "--config", str(config), log=True) as process:
+        with self._python(self._tree, "pinfold", "queues", "serve", "--config", str(config), log=True) as process:
             self._pid, end = process.pid, time.monotonic() + _TIMEOUT_SECONDS
             while not self._is_ready():
                 if process.poll() is not None or time.monotonic() > end:
@@ -79,9 +78,8 @@ class Accountant:
         """Run agents that send a full report and then heartbeats. Yield a function that returns the heartbeat count and
         interval.
         """
-        credentials = () if self._client is None else (self._client.certificate, self._client.key)
-        arguments = self.fleet.nodes, f"https://127.0.0.1:{self._api_port}", self._ca.certificate, *credentials
-        with self._python("benchmarks.queues.fleet.agents", *map(str, arguments), log=False) as process:
+        arguments = self.fleet.nodes, f"https://127.0.0.1:{self._api_port}", self._ca.certificate
+        with self._python(ROOT, "benchmarks.queues.fleet.agents", *map(str, arguments), log=False) as process:
             assert process.stdin is not None and process.stdout is not None  # noqa: PT018
             requests, responses = process.stdin, process.stdout
             if not responses.readline():
@@ -140,8 +138,6 @@ class Accountant:
             "stateDirectory": str(self._directory / f"state-{self._api_port}"),
             "webhook": {**files, "port": self._webhook_port},
         }
-        if self._client is not None:
-            return section | {"api": {**files, "port": self._api_port, "clientCA": str(self._ca.certificate)}}
         (self._directory / "token").write_text(token("pinfold-queues"))
         forward = {"address": "127.0.0.1", "tokenFile": str(self._directory / "token")}
         return section | {
@@ -156,16 +152,16 @@ class Accountant:
         return False
 
     def _connect(self, port: int) -> http.client.HTTPSConnection:
-        context = trusting(self._ca.certificate, None if (own := self._client) is None else (own.certificate, own.key))
+        context = trusting(self._ca.certificate)
         return http.client.HTTPSConnection("127.0.0.1", port, timeout=_TIMEOUT_SECONDS, context=context)
 
     @contextmanager
-    def _python(self, *arguments: str, log: bool) -> Iterator[subprocess.Popen[str]]:
+    def _python(self, tree: Path, *arguments: str, log: bool) -> Iterator[subprocess.Popen[str]]:
         with (
             (self._directory / "log").open("a") as file,
             subprocess.Popen(
                 [sys.executable, "-m", *arguments],
-                cwd=self._tree,
+                cwd=tree,
                 env={**os.environ, "PYTHONPATH": str(ROOT)},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -1,7 +1,6 @@
-"""The agents of a fleet in one process, each using the HTTP client of the release in the working directory.
+"""The agents of a fleet in one process, each with its own token.
 
-Arguments: the number of nodes, the accountant's URL, its CA, and optionally a client certificate and key. Without a
-certificate, the agents use tokens.
+Arguments: the number of nodes, the accountant's URL, and its CA.
 
 It sends every node's full report and prints a line. Then it sends heartbeats and, for each line of input, prints the
 number of accepted heartbeats and their interval.
@@ -18,28 +17,23 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from agent.kube import access, client
-from agent.kube.access import AccessError
+from agent.kube.access import AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient
 from benchmarks.queues.fleet.objects import Fleet
 
 BEAT_SECONDS = 20.0
 _THREADS = 32
-# This module also runs with the baseline release, in which these classes have the second name.
-Settings = vars(access).get("ConnectionSettings") or vars(access)["Access"]
-Client = vars(client).get("HTTPClient") or vars(client)["Server"]
 
 
-def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
+def main(nodes: str, url: str, ca: str) -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     fleet, accepted = Fleet(int(nodes)), list[int]()
 
-    def connect(number: int) -> Any:
-        if certificate:
-            return Client(Settings(url, Path(ca), None, Path(certificate[0]), Path(certificate[1]), timeout_seconds=60))
-        return Client(Settings(url, Path(ca), token=f"agent/n{number}/pinfold-queues", timeout_seconds=60))
+    def connect(number: int) -> HTTPClient:
+        token = f"agent/n{number}/pinfold-queues"
+        return HTTPClient(ConnectionSettings(url, Path(ca), token=token, timeout_seconds=60))
 
     servers = [connect(number) for number in range(fleet.nodes)]
 

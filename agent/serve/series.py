@@ -158,8 +158,8 @@ SERIES = (
     MetricDefinition(
         "pinfold_drift_repairs_total",
         "Cgroup settings restored after another program changed them, by the program suspected of making the change. "
-        "A resize does not count, so `kubelet` stays 0.",
-        {"writer": ("systemd", "kubelet", "kernel", "unknown")},
+        "A resize does not count.",
+        {"writer": ("systemd", "kernel", "unknown")},
     ),
     MetricDefinition(
         "pinfold_container_starts_total",

@@ -32,7 +32,7 @@ while cat /data/$HOSTNAME > /dev/null; do :; done
 
 
 def count_drift_repairs(cluster):
-    return sum(cluster.metric(f'pinfold_drift_repairs_total{{writer="{name}"}}') for name in ("kubelet", "unknown"))
+    return cluster.metric('pinfold_drift_repairs_total{writer="unknown"}')
 
 
 def check_that_resizes_end(cluster):

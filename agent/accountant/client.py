@@ -1,21 +1,20 @@
-"""The command line's client for the accountant's API, over HTTP, HTTPS or a unix socket."""
+"""The command line's requests to the accountant's API, over HTTP, HTTPS or a unix socket."""
 
 from __future__ import annotations
 
-import http.client
 import json
-import socket
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlsplit
 
 from agent.errors import AgentError, BadInputError
-from agent.kube.access import ConnectionSettings, create_tls_client_context
-from agent.kube.credentials import Credentials
+from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
 
 _TIMEOUT_SECONDS = 30.0
 _MAX_BYTES = 256 * 1024 * 1024
+_EXPECTED_ADDRESS = "expected http://HOST:PORT, https://HOST:PORT, unix://PATH or the path of a unix socket"
 
 
 class QueueServerError(AgentError):
@@ -50,65 +49,56 @@ class QueueClient:
 
     def get(self, path: str, **query: str) -> str:
         """Send a GET request and return the response body. Raises QueueServerError or QueueRequestError."""
-        return self._request("GET", f"{path}?{urlencode(query)}" if query else path, None)
+        return self._request("GET", path, query, b"")
 
     def post(self, path: str, document: object, **query: str) -> str:
         """Send a POST request with a JSON body and return the response body. Raises the same errors as `get`."""
-        return self._request("POST", f"{path}?{urlencode(query)}" if query else path, json.dumps(document).encode())
+        return self._request("POST", path, query, json.dumps(document).encode())
 
-    def _request(self, method: str, path_and_query: str, body: bytes | None) -> str:
-        headers = {**({"Content-Type": "application/json"} if body else {}), **self._authorization_headers()}
+    def _request(self, method: str, path: str, query: Mapping[str, str], body: bytes) -> str:
+        from agent.kube.client import HTTPClient  # a command that reads files does not need urllib3
+
+        target = self._address.target
+        client = HTTPClient(_build_connection_settings(self._address))
         try:
-            connection = self._connect()
-            try:
-                connection.request(method, path_and_query, body, headers)
-                response = connection.getresponse()
-                text = response.read(_MAX_BYTES).decode("utf-8", errors="replace")
-            finally:
-                connection.close()
-        except (OSError, http.client.HTTPException, ValueError) as error:
-            raise QueueServerError(f"{self._address.target}: {error}") from error
-        if response.status == 200:
+            reply = client.request_json(method, path, query, body, limit=_MAX_BYTES)
+        except AccessError as error:  # its hint is about the agent's configuration
+            raise QueueServerError(str(error)) from error
+        finally:
+            client.disconnect()
+        text = reply.body.decode("utf-8", errors="replace")
+        if reply.status == 200:
             return text
         details = _parse_error_response(text)
-        if 400 <= response.status < 500:
-            raise QueueRequestError(f"{self._address.target}: {details['error']}", hint=str(details.get("hint", "")))
+        if 400 <= reply.status < 500:
+            raise QueueRequestError(f"{target}: {details['error']}", hint=str(details.get("hint", "")))
         hint = str(details.get("hint", "")) or None  # the default hint is for a server that is not running
-        raise QueueServerError(f"{self._address.target}: {response.status} {details['error']}", hint=hint)
-
-    def _authorization_headers(self) -> dict[str, str]:
-        address = self._address
-        if address.token_file is None:
-            return {}
-        if not address.target.startswith("https://"):
-            raise BadInputError(f"{address.target}: cannot send a token without https", hint="omit --token-file")
-        return dict(Credentials(ConnectionSettings(address.target, token_file=address.token_file)).auth_headers())
-
-    def _connect(self) -> http.client.HTTPConnection:
-        address = self._address
-        url = urlsplit(address.target)
-        if url.scheme == "http" and url.hostname:
-            return http.client.HTTPConnection(url.hostname, url.port or 80, timeout=_TIMEOUT_SECONDS)
-        if url.scheme == "https" and url.hostname:
-            context = create_tls_client_context(address.ca)
-            if address.certificate is not None:
-                context.load_cert_chain(address.certificate, address.key)
-            return http.client.HTTPSConnection(url.hostname, url.port or 443, timeout=_TIMEOUT_SECONDS, context=context)
-        path = address.target.removeprefix("unix://" if address.target.startswith("unix://") else "unix:")
-        if url.scheme not in ("", "unix") or not path:
-            raise ValueError("expected http://HOST:PORT, https://HOST:PORT, unix://PATH or the path of a unix socket")
-        return _UnixConnection(path)
+        raise QueueServerError(f"{target}: {reply.status} {details['error']}", hint=hint)
 
 
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=_TIMEOUT_SECONDS)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(_TIMEOUT_SECONDS)
-        self.sock.connect(self._path)
+def _build_connection_settings(address: ServerAddress) -> ConnectionSettings:
+    """Raises QueueServerError for an invalid address, and BadInputError for a token without https."""
+    target = address.target
+    if address.token_file is not None and not target.startswith("https://"):
+        raise BadInputError(f"{target}: cannot send a token without https", hint="omit --token-file")
+    try:
+        url = urlsplit(target)
+        if url.scheme not in ("", "unix"):
+            return ConnectionSettings(
+                f"{url.scheme}://{url.netloc}",
+                ca_file=address.ca,
+                token_file=address.token_file,
+                client_certificate=address.certificate,
+                client_key=address.key,
+                timeout_seconds=_TIMEOUT_SECONDS,
+                proxy="",
+                allows_remote_http=True,
+            )
+    except (ValueError, AccessConfigError) as error:
+        raise QueueServerError(f"{target}: {_EXPECTED_ADDRESS}") from error
+    if not (path := target.removeprefix("unix:").removeprefix("//") if url.scheme else target):
+        raise QueueServerError(f"{target}: {_EXPECTED_ADDRESS}")
+    return ConnectionSettings("http://localhost", socket_path=path, timeout_seconds=_TIMEOUT_SECONDS, proxy="")
 
 
 def _parse_error_response(body: str) -> dict[str, Any]:

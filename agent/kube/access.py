@@ -69,6 +69,7 @@ class ConnectionSettings:
     proxy: str | None = None  # None: use the proxy environment variables
     local_addresses: tuple[str, ...] = ()  # addresses of this machine, to try before the URL's loopback address
     checks_port_owner: bool = False  # the server must run on this machine, as root or as this process's user
+    allows_remote_http: bool = False  # for an address on the command line; credentials still need https
     socket_path: str = ""  # a Unix socket to connect to instead of the URL's host
     connect_timeout_seconds: float = inf  # a shorter timeout for the TCP and TLS handshakes
     account: str = field(default="", compare=False)  # the kubeconfig path and user name, for error messages
@@ -78,7 +79,7 @@ class ConnectionSettings:
         local = is_loopback(parts.hostname or "")
         if parts.scheme not in ("http", "https") or not parts.hostname or not _has_valid_port(self.url):
             raise AccessConfigError(f"{self.url!r} is not a valid server URL", hint="use the form https://HOST:PORT")
-        if parts.scheme == "http" and not local:
+        if parts.scheme == "http" and not local and not self.allows_remote_http:
             raise AccessConfigError(f"{self.url}: plain HTTP is allowed only for loopback addresses", hint="use https")
         if parts.scheme == "http" and (self.token_file is not None or self.token or self.plugin or self.headers):
             raise AccessConfigError(

@@ -46,8 +46,8 @@ class RunningAccountant:
         yield from self.startup_log.splitlines()
         yield from self._stderr
 
-    def get(self, path: str) -> Any:
-        return json.loads(self.client.get(path))
+    def get(self, path: str, **query: str) -> Any:
+        return json.loads(self.client.get(path, **query))
 
     def send(self, body: bytes) -> str:
         return str(json.loads(self.client.post("/v1/reports", json.loads(body)))["taken"])

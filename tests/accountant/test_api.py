@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -32,6 +33,7 @@ from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import ServerTLS
 from tests.accountant.clusters import node, pod, pod_group, post, queue, report, service, trusting
+from tests.kube.servers import served
 from tests.queues.node_reports import changes
 from tests.support.certificates import Pair, make_ca, make_pair
 
@@ -223,6 +225,14 @@ def test_unreachable_server_raises_queue_server_error(tmp_path: Path) -> None:
     for target in (str(tmp_path / "none.sock"), "http://127.0.0.1:1", "ftp://here"):
         with pytest.raises(QueueServerError, match=r"none\.sock|127\.0\.0\.1|expected http"):
             QueueClient(ServerAddress(target)).get("/v1/queues")
+
+
+def test_client_uses_plain_http_for_any_host_name_and_ignores_the_path_of_the_url() -> None:
+    with served(lambda asked, to: to.json({"path": asked.path})) as server:
+        url = (
+            f"http://127.1:{urlsplit(server.url).port}/page"  # only the resolver knows that this is a loopback address
+        )
+        assert json.loads(QueueClient(ServerAddress(url)).get("/v1/queues")) == {"path": "/v1/queues"}
 
 
 def test_page_shows_queue_tree_and_escapes_object_names(loop: ServingLoop, tmp_path: Path) -> None:

@@ -59,11 +59,11 @@ def test_server_restores_state_after_kill_and_reloads_object_files(
         assert served.send(encode_report(changes(first, grown))) == "applied"
         assert served.get("/v1/reservations")["byQueue"]["leaf"]["cpu"] == 1000
         write_objects(tmp_path / "objects.yaml", [queue("dept"), queue("leaf", "dept", 20_000), *CLUSTER[2:]])
-        wait_until(lambda: served.get("/v1/queue?name=leaf")["queue"]["limit"]["cpu"] == 20_000)
+        wait_until(lambda: served.get("/v1/queue", name="leaf")["queue"]["limit"]["cpu"] == 20_000)
         assert served.admits(upsize("p2", "4", "5"))
         (tmp_path / "objects.yaml").write_text("a: [")
         wait_until(lambda: "objects.yaml" in served.client.get("/readyz", verbose=""))
-        assert served.get("/v1/queue?name=leaf")["queue"]["limit"]["cpu"] == 20_000, "broken files change nothing"
+        assert served.get("/v1/queue", name="leaf")["queue"]["limit"]["cpu"] == 20_000, "broken files change nothing"
         served.process.send_signal(signal.SIGHUP)  # has no effect, and must not terminate the process
         connection = http.client.HTTPConnection("127.0.0.1", served.api_port, timeout=30)
         connection.request("GET", "/readyz")
@@ -198,7 +198,7 @@ def test_embedded_accountant_charges_pods_of_local_node(tmp_path: Path) -> None:
         client = QueueClient(ServerAddress(path))
 
         def allocated_cpu() -> float:
-            shown = json.loads(client.get("/v1/queue?name=leaf"))
+            shown = json.loads(client.get("/v1/queue", name="leaf"))
             return float(shown["queue"]["allocated"]["cpu"])
 
         wait_until(lambda: allocated_cpu() == 2000)
@@ -221,7 +221,7 @@ def test_pod_from_manifest_file_cannot_exceed_queue_limit(tmp_path: Path) -> Non
             (agent.manifests / "web.yaml").write_text(text)
 
         def allocated_cpu() -> float:
-            shown = json.loads(QueueClient(ServerAddress(path)).get("/v1/queue?name=leaf"))
+            shown = json.loads(QueueClient(ServerAddress(path)).get("/v1/queue", name="leaf"))
             return float(shown["queue"]["allocated"]["cpu"])
 
         request_cpu("2")

@@ -23,7 +23,6 @@ from agent.formats.parsing.documents import (
     read_yaml_objects,
     split_documents,
 )
-from agent.formats.parsing.kubectl_yaml import is_kubectl_list, read_kubectl_list
 from agent.model.byte_sizes import format_size
 
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -71,9 +70,6 @@ def read_objects(text: str, file_name: str) -> Iterator[object]:
         else:
             return
     try:
-        if is_kubectl_list(text):
-            yield from read_kubectl_list(text)
-            return
         for first, part in split_documents(text):
             yield from read_yaml_objects(part, first)
     except DocumentError as error:

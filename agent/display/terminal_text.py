@@ -10,7 +10,6 @@ printed as it is. As with MarkupSafe, `+` escapes the plain operand and keeps th
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Iterator
 from typing import Self
 
@@ -65,13 +64,11 @@ def labelled(label: str, text: str) -> Styled:
 def display_width(text: str) -> int:
     """Return the number of columns that a line occupies: 2 for a wide (CJK) character, 0 for a combining one."""
     plain = _COLOR.sub("", text) if "\x1b" in text else text
-    return len(plain) if plain.isascii() else sum(map(_character_width, plain))
+    if plain.isascii():
+        return len(plain)
+    from rich.cells import cell_len  # most output is ASCII, and need not wait for this import
 
-
-def _character_width(character: str) -> int:
-    if unicodedata.category(character) in ("Mn", "Me", "Cf"):
-        return 0
-    return 2 if unicodedata.east_asian_width(character) in "WF" else 1
+    return cell_len(plain)
 
 
 def leading_part(text: str, width: int) -> str:

@@ -9,7 +9,6 @@ in indentation (`agent.formats.parsing.invisible`).
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -37,14 +36,6 @@ MAX_NUMBER = 64  # characters; a longer number is parsed as a string
 
 Value: TypeAlias = bool | int | float | str | Sequence["Value"] | Mapping[str, "Value"] | None
 
-# Windows PowerShell writes UTF-16. Its byte order mark is a prefix of UTF-32's, so UTF-32 is checked first.
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 _LINE_BREAKS = "\n\r\x85\u2028\u2029"  # the line breaks of YAML 1.1
 # a document marker; YAML allows no other line to start like this
 _DOCUMENT_MARKER = re.compile(rf"(?:\A|(?<=[{_LINE_BREAKS}]))(?:---|\.\.\.)(?=\s|\Z)")
@@ -113,18 +104,19 @@ class Document:
 
 
 def decode_text(data: bytes | bytearray, max_bytes: int = MAX_BYTES) -> str:
-    """Decode a file as UTF-8, or as UTF-16 or UTF-32 as written on Windows.
+    """Decode a file in any Unicode encoding, such as the one that Windows PowerShell writes.
 
     Raises DocumentError if the file is too large or is not text.
     """
     if len(data) > max_bytes:
         raise DocumentError(1, f"file is larger than {format_size(max_bytes)}; split it into several files")
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), _guess_encoding(data))
+    encoding = json.detect_encoding(data) if any(data[:4]) else "utf-8"  # a crash can leave a file of NUL bytes
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise DocumentError(line, f"not {encoding.upper()} text: {_describe_unicode_error(data, error)}") from error
+        why = f"not {encoding.upper()} text: {error.reason}; save the whole file as UTF-8"
+        raise DocumentError(line, why) from error
     if "\0" in text:
         line = _count_line_breaks(text[: text.index("\0")]) + 1
         raise DocumentError(
@@ -133,32 +125,12 @@ def decode_text(data: bytes | bytearray, max_bytes: int = MAX_BYTES) -> str:
     return text
 
 
-def _guess_encoding(data: bytes | bytearray) -> str:
-    """Guess the encoding of a file without a byte order mark.
-
-    YAML and JSON start with ASCII characters, which UTF-16 encodes with one NUL byte each.
-    """
-    match [each == 0 for each in data[:4]]:
-        case [False, True, False, True]:
-            return "utf-16-le"
-        case [True, False, True, False]:
-            return "utf-16-be"
-        case _:
-            return "utf-8"
-
-
-def _describe_unicode_error(data: bytes | bytearray, error: UnicodeDecodeError) -> str:
-    if error.end == len(data) and error.reason in ("unexpected end of data", "truncated data"):
-        return "the last character is incomplete; the file may be truncated"
-    letter = data[error.start : error.start + 1].decode("cp1252", "replace")
-    meant = f"found a byte that is {letter!r} in Windows-1252; " if letter.isprintable() and letter != "\ufffd" else ""
-    return f"{meant}save the file as UTF-8"
-
-
-def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES, *, as_go: bool = False) -> Document:
+def read_document(
+    data: bytes, max_bytes: int = MAX_BYTES, max_values: int = MAX_NODES, *, as_go: bool = False
+) -> Document:
     """Parse a file that contains one document. The document's value is None if the file is empty.
 
-    most: the maximum number of values in the document.
+    max_values: the maximum number of values in the document.
     as_go: whether to be as lenient as Go's parsers. If so, extra documents are ignored, the last duplicate key wins,
         and keys may contain invisible characters.
 
@@ -171,36 +143,42 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
         raise DocumentError(found[1][0], "unexpected second document; the file must contain only one")
     first_line, text = found[0]
     if not text.lstrip().startswith("{"):
-        return read_yaml(text, first_line, most, twice=as_go, allow_invisible_characters=as_go)
+        return read_yaml(text, first_line, max_values, allow_duplicate_keys=as_go, allow_invisible_characters=as_go)
     # Try YAML first, because only its parser reports line numbers. JSON is valid YAML except for tabs and some escapes.
     try:
-        return read_yaml(text.replace("\t", " "), first_line, most, twice=as_go, allow_invisible_characters=as_go)
+        return read_yaml(
+            text.replace("\t", " "),
+            first_line,
+            max_values,
+            allow_duplicate_keys=as_go,
+            allow_invisible_characters=as_go,
+        )
     except DocumentError as error:
         try:
-            return read_json(text, first_line, most)
+            return read_json(text, first_line, max_values)
         except DocumentError:
             raise error from None
 
 
 def read_value(
-    text: str, first_line: int = 1, most: int = MAX_NODES, *, allow_duplicate_keys: bool = False
+    text: str, first_line: int = 1, max_values: int = MAX_NODES, *, allow_duplicate_keys: bool = False
 ) -> Document:
     """Parse one document: as JSON if it starts with a brace or bracket, otherwise as YAML.
 
-    most: the maximum number of values in the document.
+    max_values: the maximum number of values in the document.
     allow_duplicate_keys: whether to accept duplicate keys in YAML, in which case the last value is used.
 
     Raises DocumentError if the document is invalid.
     """
     if not text.lstrip().startswith(("{", "[")):
-        return read_yaml(text, first_line, most, twice=allow_duplicate_keys)
+        return read_yaml(text, first_line, max_values, allow_duplicate_keys=allow_duplicate_keys)
     try:  # JSON first: some of its escapes are invalid in YAML
-        return read_json(text, first_line, most)
+        return read_json(text, first_line, max_values)
     except InvisibleCharacterError:
         raise
     except DocumentError as not_json:
         try:  # YAML flow style, such as {metadata: {name: web}}
-            return read_yaml(text, first_line, most, twice=allow_duplicate_keys)
+            return read_yaml(text, first_line, max_values, allow_duplicate_keys=allow_duplicate_keys)
         except DocumentError as not_yaml:
             raise (not_json if _JSON_START.match(text) else not_yaml) from None
 
@@ -266,41 +244,41 @@ _ALLOWED_TAGS = {_TAG + name for name in ("int", "float", "bool", "null", "map",
 def read_yaml(
     text: str,
     first_line: int = 1,
-    most: int = MAX_NODES,
+    max_values: int = MAX_NODES,
     *,
-    twice: bool = False,
+    allow_duplicate_keys: bool = False,
     allow_invisible_characters: bool = False,
 ) -> Document:
     """Parse one YAML document.
 
-    most: the maximum number of values in the document, after expanding aliases.
-    twice: whether to allow duplicate keys, in which case the last value is used.
+    max_values: the maximum number of values in the document, after expanding aliases.
+    allow_duplicate_keys: whether to allow duplicate keys, in which case the last value is used.
     allow_invisible_characters: whether to allow invisible characters in keys and indentation.
 
     Raises DocumentError, with the line number, if the document is invalid.
     """
-    builder = _YamlValueBuilder(first_line, most, allow_duplicate_keys=twice)
+    builder = _YamlValueBuilder(first_line, max_values, allow_duplicate_keys=allow_duplicate_keys)
     try:
         for _ in _parse_yaml_events(text, builder, allow_invisible_characters=allow_invisible_characters):
             pass
     except DocumentError:
         if allow_invisible_characters:  # the document is invalid anyway, and such a character may be the cause
-            read_yaml(text, first_line, most, twice=twice)
+            read_yaml(text, first_line, max_values, allow_duplicate_keys=allow_duplicate_keys)
         raise
     return builder.build_document()
 
 
-def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> Iterator[Value]:
+def read_yaml_objects(text: str, first_line: int = 1, max_values: int = MAX_NODES) -> Iterator[Value]:
     """Yield the objects of one YAML document, streaming the items of a Kubernetes List.
 
     Streaming saves memory, because kubectl exports a whole cluster as one List. The enclosing List is yielded last.
     Items without a `kind` are not streamed and stay in the List.
 
-    most: the maximum number of values per object.
+    max_values: the maximum number of values per object.
 
     Raises DocumentError, possibly after some objects have been yielded.
     """
-    builder = _YamlValueBuilder(first_line, most, stream_items=True)
+    builder = _YamlValueBuilder(first_line, max_values, stream_items=True)
     yield from _parse_yaml_events(text, builder)
     yield builder.build_document().value
 
@@ -492,8 +470,9 @@ class _YamlValueBuilder:
             self._roots.append(child)
             return
         parent = self._open[-1]
-        if self._stream_items and len(self._open) == 2 and self._open[0].key == "items" and _has_kind(child.value):
-            self.ready.append(child.value)
+        is_item = self._stream_items and len(self._open) == 2 and self._open[0].key == "items" and not parent.is_mapping
+        if is_item and isinstance(child.value, Mapping):  # the limit applies to each object, not to the List
+            (self.ready if "kind" in child.value else parent.items).append(child.value)
             return
         parent.size += child.size
         if parent.depth <= child.depth:
@@ -514,10 +493,6 @@ class _YamlValueBuilder:
                 parent.lines.members[parent.key] = child.lines
             parent.mapping[parent.key] = child.value
             parent.key = None
-
-
-def _has_kind(value: Value) -> bool:
-    return isinstance(value, Mapping) and "kind" in value
 
 
 def _set_current_mapping_key(
@@ -557,10 +532,10 @@ def _resolve_scalar_event(event: yaml.ScalarEvent, line: int) -> Value:
     return event.value if event.tag in _TEXT_TAGS else resolve(event.value)
 
 
-def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document:
+def read_json(text: str, first_line: int = 1, max_values: int = MAX_NODES) -> Document:
     """Parse one JSON object or list. Line numbers are not tracked per field: every field maps to `first_line`.
 
-    most: the maximum number of values in the document.
+    max_values: the maximum number of values in the document.
 
     Raises DocumentError, with a line number, if the text is invalid, too large or nested too deeply.
     """
@@ -581,7 +556,7 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
     except _DuplicateJSONKeyError as error:
         raise DocumentError(first_line, f"duplicate key {error.key[:80]!r}") from error
     check_json_keys(text, first_line)
-    _check_size_and_depth(value, first_line, most)
+    _check_size_and_depth(value, first_line, max_values)
     return Document(value, Lines(first_line))
 
 

@@ -282,15 +282,27 @@ def test_encoding_and_line_endings_do_not_change_the_value(data: bytes) -> None:
     assert read_document(data).value == MEANT
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("mark", ["", "\ufeff"], ids=["without BOM", "with BOM"])
+@pytest.mark.parametrize("text", ["", "\n", "{}", "a:1", "#語\n", SAVED])
+def test_text_of_any_length_is_decoded_from_every_unicode_encoding(text: str, mark: str, encoding: str) -> None:
+    assert decode_text((mark + text).encode(encoding)) == text
+
+
 @pytest.mark.parametrize(
     ("data", "line", "why"),
     [
         pytest.param(
-            SAVED.encode("cp1252"), 1, "a byte that is 'é' in Windows-1252; save the file as UTF-8", id="code page"
+            SAVED.encode("cp1252"),
+            1,
+            "not UTF-8 text: invalid continuation byte; save the whole file as UTF-8",
+            id="code page",
         ),
-        pytest.param("a: é".encode()[:-1], 1, "the file may be truncated", id="half a character"),
+        pytest.param("a: é".encode()[:-1], 1, "not UTF-8 text: unexpected end of data", id="half a character"),
         pytest.param(b"a: {b: 1,", 1, "the file may be truncated", id="half a file"),
         pytest.param(b"a: 1\n\0\0\0\0\0\0", 2, "NUL characters", id="NUL bytes after a crash"),
+        pytest.param(bytes(7), 1, "NUL characters", id="only NUL bytes"),
+        pytest.param(bytes(8) + b"a: 1\n", 1, "NUL characters", id="NUL bytes before the text"),
         pytest.param("a:\n  b: “c: d”\n".encode(), 2, "a curly quote in line 2", id="a word processor"),
         pytest.param("a:\n\u00a0 b: 1\n c: 2".encode(), 2, "invisible character U+00A0", id="a chat program"),
         pytest.param(b"a:\n\tb: 1\n", 2, "a tab; indent with spaces", id="a tab"),
@@ -321,12 +333,69 @@ def test_list_items_are_yielded_before_the_enclosing_list() -> None:
 def test_document_size_limit_applies_to_each_list_item_separately() -> None:
     """The limit must apply per item, because kubectl exports a whole cluster as one List."""
     text = "items:\n" + "- {kind: A, b: [1, 2, 3]}\n" * 50
-    assert len(list(read_yaml_objects(text, most=10))) == 51
+    assert len(list(read_yaml_objects(text, max_values=10))) == 51
     with pytest.raises(DocumentError, match="more than 10 values"):
-        list(read_yaml_objects("items:\n- {kind: A, b: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]}\n", most=10))
+        list(read_yaml_objects("items:\n- {kind: A, b: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]}\n", max_values=10))
 
 
 def test_reports_unrendered_template() -> None:
     with pytest.raises(DocumentError, match="render the template first") as caught:
         read_yaml("metadata:\n  name: {{ .Values.name }}\n")
     assert caught.value.line == 2
+
+
+KUBECTL_LIST = """apiVersion: v1
+items:
+- apiVersion: v1
+  kind: Pod
+  metadata:
+    annotations:
+      note: |
+        {"a": "b"}
+    name: a
+  spec:
+    containers:
+    - args:
+      - --port=80
+      - "8080"
+      name: main
+      resources: {}
+kind: List
+metadata:
+  resourceVersion: ""
+"""
+
+
+def test_parses_pod_as_written_by_kubectl() -> None:
+    [pod, rest] = read_yaml_objects(KUBECTL_LIST)
+    assert pod == {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"annotations": {"note": '{"a": "b"}\n'}, "name": "a"},
+        "spec": {"containers": [{"args": ["--port=80", "8080"], "name": "main", "resources": {}}]},
+    }
+    assert rest == {"apiVersion": "v1", "items": [], "kind": "List", "metadata": {"resourceVersion": ""}}
+
+
+def test_error_in_an_item_has_its_line_number() -> None:
+    with pytest.raises(DocumentError) as caught:
+        list(read_yaml_objects(KUBECTL_LIST.replace("    name: a\n", "    name: a\n    name: b\n"), 10))
+    assert caught.value.line == 19
+
+
+def test_error_after_the_items_has_its_line_number() -> None:
+    text = KUBECTL_LIST + "kind: List\n"
+    with pytest.raises(DocumentError) as caught:
+        list(read_yaml_objects(text))
+    assert caught.value.line == text.count("\n")
+
+
+def test_items_in_flow_style_are_not_read_twice() -> None:
+    text = 'apiVersion: v1\nitems:\n- {"kind": "Pod"}\nkind: List\n'
+    assert list(read_yaml_objects(text)) == [{"kind": "Pod"}, {"apiVersion": "v1", "items": [], "kind": "List"}]
+
+
+def test_limit_applies_to_each_item_of_a_list_whose_items_have_no_kind() -> None:
+    text = "apiVersion: v1\nitems:\n" + "- metadata: {name: a}\n" * 50 + "kind: PodList\n"
+    items = [{"metadata": {"name": "a"}}] * 50
+    assert list(read_yaml_objects(text, max_values=10)) == [{"apiVersion": "v1", "items": items, "kind": "PodList"}]

@@ -28,7 +28,6 @@ from agent.model.verdicts import format_cause
 from agent.policy.admission.lint import LintFinding, lint_limit_excess
 from agent.policy.admission.placements import find_allocated_limit_excess, with_shared_pool
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.allocation.shared_cpus import SpecialCPUs
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.dry_run.admission import (
     DryRun,
@@ -242,9 +241,8 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
     if replicas is not None and replicas.fit:
         outcome = replicas.verdict
     manifest = None if template is None else template.manifest
-    special = SpecialCPUs.of(managers)
     encoded: dict[str, Any] = {
-        **encode_explanation(derivation, grants, managers.gates, manifest, machine=managers.machine, special=special),
+        **encode_explanation(derivation, grants, managers, manifest),
         "kind": kind,
         "path": "" if template is None else template.path,
         "replicas": 1 if template is None else template.replicas,
@@ -264,14 +262,13 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
         heading, *details = render_explanation(
             derivation,
             grants,
-            managers.gates,
+            managers,
             kind,
             outcome,
             core_types,
             brief=brief,
             part=template.part if template else "",
             state=run.state,
-            special=special,
         )
         counted = [] if replicas is None else [*replicas.describe(), "the first replica:"]
         lines = [

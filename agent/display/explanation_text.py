@@ -17,8 +17,8 @@ from agent.policy.admission.sharing import SharedPoolCause, SharingReason
 from agent.policy.allocation.shared_cpus import SpecialCPUs
 from agent.policy.differences import RESIZE_REASONS
 from agent.policy.dry_run.pod_state import DEGRADED, RESIZE, Condition, PodState
-from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
+from agent.policy.managers import Managers
 from agent.policy.node_fit import in_words
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.providers import enumerate_hints
@@ -32,7 +32,7 @@ _NO_STATE = PodState()
 def render_explanation(
     derivation: Derivation,
     grants: Grants,
-    gates: FeatureGates,
+    managers: Managers,
     kind: str = "Pod",
     outcome: str = "",
     core_types: Mapping[str, Mapping[str, str]] | None = None,
@@ -40,7 +40,6 @@ def render_explanation(
     brief: bool = False,
     part: str = "",
     state: PodState = _NO_STATE,
-    special: SpecialCPUs | None = None,
 ) -> Iterator[str]:
     """Yield the lines of the text output of `pinfold explain`.
 
@@ -63,7 +62,7 @@ def render_explanation(
     if state.is_waiting:
         yield from (f"  {container.name}  waits to start" for container in pod.containers)
     elif derivation.admitted:
-        for placed in placements(grants, pod, gates, special):
+        for placed in placements(grants, pod, managers.gates, SpecialCPUs.of(managers)):
             memory = "".join(
                 f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
                 for block in placed.memory

@@ -155,13 +155,11 @@ WIDTH = 100
 _CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 
 
-def render_text(topology: Topology) -> str:
-    """Render the text output of `pinfold topology`: a summary, the tree, CPU-less NUMA nodes, distances and notes."""
-    return "".join(f"{line}\n" for line in render_lines(topology))
-
-
 def render_lines(topology: Topology, terminal_width: int | None = None, devices: Sequence[Device] = ()) -> list[str]:
-    """Return the lines of `render_text`. Lists and notes wrap at `WIDTH` columns, or earlier on a narrower terminal."""
+    """Render the text output of `pinfold topology`: a summary, the tree, CPU-less NUMA nodes, distances and notes.
+
+    Lists and notes wrap at `WIDTH` columns, or earlier on a narrower terminal.
+    """
     width = min(terminal_width or WIDTH, WIDTH)
     sections = (
         _render_summary(topology, width),

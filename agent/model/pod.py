@@ -212,7 +212,7 @@ class Pod:
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()
     unchecked_constraints: tuple[str, ...] = ()  # values of `agent.model.queue.Constraint`
-    claims: tuple[PodClaim, ...] = field(default=(), kw_only=True)
+    claims: tuple[PodClaim, ...] = ()
 
     @property
     def claimed_gpus(self) -> int:

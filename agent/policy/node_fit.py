@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from agent.model.plurals import join_names
 from agent.model.pod import Pod, is_memory
@@ -30,7 +30,7 @@ class NodeCapacity:
     capacity: Mapping[str, Quantity]  # the node's total resources
     allocatable: Mapping[str, Quantity]  # the part that is available to pods
     # if true, the kubelet allocates devices, and they are not listed here
-    has_kubelet: bool = field(default=False, kw_only=True)
+    has_kubelet: bool = False
 
 
 class OutOfResource(Refusal):

@@ -6,7 +6,7 @@ Sources: kubelet apis/podresources/server_v1.go (which containers, in which orde
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from enum import StrEnum
 
@@ -28,34 +28,6 @@ class Shape(StrEnum):
 
     V1_36 = "1.36"
     V1_37 = "1.37"
-
-
-_NONE_PASSED: Mapping[str, Mapping[str, Passed]] = {}
-
-
-def podresources_view(
-    pods: Iterable[Pod],
-    grants: Grants,
-    allocatable_cpus: CPUSet,
-    shape: Shape = Shape.V1_37,
-    passed: Mapping[str, Mapping[str, Passed]] = _NONE_PASSED,
-    allocatable_devices: bytes = b"",
-) -> PodResourcesView:
-    """Build the data that the PodResources API serves.
-
-    pods: the pods to report, in the order in which the response lists them.
-    allocatable_cpus: the online CPUs minus the reserved CPUs; empty with CPU policy `none`.
-    passed: the devices that another PodResources server reports, by pod UID and container name.
-    """
-    pods = tuple(pods)
-    grants = _without_contested_cpus(grants)
-    return PodResourcesView(
-        pods=tuple(_build_pod_view(pod, grants, shape, passed.get(pod.uid, {})) for pod in pods if not pod.terminal),
-        ended=tuple(_build_pod_view(pod, Grants(), shape, {}) for pod in pods if pod.terminal),
-        allocatable_cpus=allocatable_cpus,
-        allocatable_memory=_allocatable_memory(grants),
-        allocatable_devices=allocatable_devices,
-    )
 
 
 class PodResourcesViewBuilder:

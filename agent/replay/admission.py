@@ -86,9 +86,10 @@ def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
     if grants != Grants():  # a node's first state is recorded before its pools are set up
         node.grants = grants
     node.pods = {pod.uid: pod for pod in map(decode_pod, before["pods"])}
-    node.fit = NodeCapacity(
-        *({name: Quantity.parse(text) for name, text in amounts[key].items()} for key in ("capacity", "allocatable"))
+    capacity, allocatable = (
+        {name: Quantity.parse(text) for name, text in amounts[key].items()} for key in ("capacity", "allocatable")
     )
+    node.fit = NodeCapacity(capacity, allocatable)
 
 
 def _replay_from_previous_state(record_input: JSONObject, context: Context) -> Mapping[str, Any]:

@@ -280,25 +280,20 @@ KNOWN: tuple[KnownDifference, ...] = (
 )
 
 
-def _find_known_difference(record: JSONObject, output: JSONObject) -> KnownDifference | None:
-    """Return the known difference that explains why the replayed result differs from the recorded one, or None."""
-    return next((d for d in KNOWN if record.get("kind") in d.kinds and d.applies(record, output)), None)
-
-
 def _name_known_differences(record: object, result: JSONObject, profile: str) -> list[str]:
     """Return the known differences that together explain a mismatch; none if a part of it remains."""
     output = result.get("output")
     if not isinstance(record, Mapping) or not isinstance(output, Mapping):
         return []
+    possible = [each for each in KNOWN if record.get("kind") in each.kinds]
     names = []
-    for known in KNOWN:
-        if record.get("kind") in known.kinds and (undone := known.undo(output)) != output:
+    for known in possible:
+        if (undone := known.undo(output)) != output:
             names.append(known.name)
             output = undone
     if names and _find_difference(record, {**result, "output": output}, profile) is None:
         return names
-    found = _find_known_difference(record, output)
-    return [] if found is None else [*names, found.name]
+    return next(([*names, known.name] for known in possible if known.applies(record, output)), [])
 
 
 @dataclass(slots=True)

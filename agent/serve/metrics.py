@@ -52,7 +52,7 @@ class NodeMetricsInput:
     ready: bool
     sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # pod and device sources, by name
     rejected: int = 0  # currently rejected pods
-    missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
+    missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
     mispinned: int = 0  # cgroups that differed from their allocation at the last check
     watchers: int = 0  # clients of the node service
     misaligned: int = 0  # pods whose devices are not NUMA-aligned with their CPUs

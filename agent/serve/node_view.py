@@ -52,9 +52,9 @@ class NodeView(AgentRuntimeStatus):
     # by UID: whether a Kubernetes pod will be evicted
     describe_eviction: Callable[[str], str] = field(default=lambda uid: "", compare=False)
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
-    missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
-    lowered_limits: LoweredLimits = field(default_factory=dict, kw_only=True)  # of the pods whose CPU limit is shared
-    follows_pods: bool = field(default=True, kw_only=True)  # False if `state` may have pods that have ended
+    missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
+    lowered_limits: LoweredLimits = field(default_factory=dict)  # of the pods whose CPU limit is shared
+    follows_pods: bool = True  # False if `state` may have pods that have ended
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks

@@ -26,7 +26,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import PodNUMAMemoryCache, pod_splits
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.podresources import PodResourcesViewBuilder, podresources_view
+from agent.policy.podresources import PodResourcesViewBuilder
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.desired import ending
 from agent.policy.reconcile.events import PodEvents
@@ -204,9 +204,7 @@ def test_incremental_podresources_response_matches_full_rebuild(some_steps: list
         if rng.random() < 0.3:
             given = {("test", f"pod-{number}"): {"app": gpu} for number in range(rng.choice([0, 6, 12, 12]))}
             devices = PassedDevices(given, uids=frozenset(state.pods))
-        pods = [record.pod for record in state.pods.values()]
-        passed = {each.uid: devices.of(each.uid, each.namespace, each.name) for each in pods}
-        full = podresources_view(pods, state.grants, CPUSet(6), passed=passed)
+        full = PodResourcesViewBuilder().build_view(state, CPUSet(6), devices)
         assert encoder.encode(views.build_view(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
 
 

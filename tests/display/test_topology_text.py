@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.display.topology_text import WIDTH, Block, format_bytes, render_text, topology_blocks
+from agent.display.topology_text import WIDTH, Block, format_bytes, topology_blocks
 from agent.model.cpuset import CPUSet, union
 from agent.model.topology import CPULists, Hybrid, NodeKind, NUMANode, Topology
 from agent.node.machine.topology import read_topology
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.node.machine.sysfs_tree import regular, write_tree
+from tests.support.topology_text import render_text
 
 MACHINES = sorted(path.name for path in FIXTURES.iterdir())
 

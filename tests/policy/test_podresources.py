@@ -10,7 +10,8 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import Container, Pod, PodStatus
 from agent.model.podresources import PodView
 from agent.model.state import Blocks, CPUState, Grants, MemoryBlock, MemoryState, MemoryTable, NUMANodeState
-from agent.policy.podresources import Shape, podresources_view
+from agent.policy.podresources import Shape
+from tests.support.podresources import podresources_view
 from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
 
 GIB = 1 << 30

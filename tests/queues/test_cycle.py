@@ -14,14 +14,11 @@ from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.reclaim import Strategy
 from agent.queues.rules.tree import build
 from agent.queues.scheduler.cycle import EventKind, JobAnswer, ask
-from agent.queues.scheduler.deferred_resize import make_room_for
 from agent.queues.scheduler.jobs import Job
-from agent.queues.scheduler.reclaim_search import victim_order
 from agent.queues.scheduler.room import Room
 from agent.queues.scheduler.shards import part_of
 from agent.queues.scheduler.simulation import charged, simulate
 from agent.queues.scheduler.snapshot import take_snapshot, unallocated
-from agent.queues.scheduler.turns import Work
 from tests.queues.build import amounts
 from tests.queues.cycles import answer, job, node, play, queue, read, victims
 from tests.queues.random_clusters import worlds
@@ -352,15 +349,6 @@ def test_deferred_resize_puts_needless_victims_back(owner: str, kind: EventKind,
 def test_deferred_resize_moves_a_victim_and_stays_on_its_node() -> None:
     event = answer(read(*crowded_node("a"), node("n2", cpu=9)), "web", deferred_resize_preemption=True).event
     assert (event.kind, event.nodes, event.moves) == (EventKind.CONSOLIDATED, ("n1",), {"t/large-0": "n2"})
-
-
-def test_released_function_for_a_deferred_resize_uses_the_same_search() -> None:
-    options = QueueOptions()
-    snapshot = take_snapshot(read(*crowded_node("b")), options)
-    *others, web = map(Work, snapshot.jobs)
-    order = victim_order(others, snapshot.shares, snapshot.total, options)
-    pieces = make_room_for(web.held[0], web, order, snapshot.shares, snapshot.room, options, 0, reclaims=True)
-    assert [piece.job.name for piece in pieces] == ["t/large"]
 
 
 def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device: str = "") -> list[dict[str, Any]]:

@@ -115,7 +115,7 @@ class QueueObjects:
     warnings: tuple[ObjectWarning, ...] = ()  # other likely mistakes; unlike `unknown_keys`, they change no exit status
     # the files that define each Queue and PodGroup, by kind and name
     files: Mapping[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
-    gpu_counts: tuple[GPUCount, ...] = field(default=(), kw_only=True)  # of ResourceSlices and claims
+    gpu_counts: tuple[GPUCount, ...] = ()  # of ResourceSlices and claims
 
 
 def may_have_rejected(objects: QueueObjects, kind: str) -> bool:

@@ -8,7 +8,6 @@ from typing import Any
 from agent.formats.results.allocations import block_objects, encode_core_types, encode_idle_cpus
 from agent.formats.workloads.manifests import PodManifest
 from agent.model.cpuset import node_ids
-from agent.model.machine import Machine
 from agent.model.state import Grants
 from agent.policy.admission.explain import Derivation, NUMAReport
 from agent.policy.admission.placements import placements
@@ -16,7 +15,7 @@ from agent.policy.admission.sharing import SharingReason
 from agent.policy.allocation.shared_cpus import SpecialCPUs
 from agent.policy.dry_run.queue_finding import QueueFinding
 from agent.policy.dry_run.replicas import ReplicaFit
-from agent.policy.feature_gates import FeatureGates
+from agent.policy.managers import Managers
 from agent.policy.reconcile.queue_gate import Answer
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 
@@ -24,18 +23,16 @@ from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHint
 def encode_explanation(
     derivation: Derivation,
     grants: Grants,
-    gates: FeatureGates,
+    managers: Managers,
     manifest: PodManifest | None = None,
-    *,
-    machine: Machine | None = None,
-    special: SpecialCPUs | None = None,
 ) -> dict[str, Any]:
     """Return the JSON output of `pinfold explain`, with CPU sets in kernel list format and memory in bytes.
 
     manifest: the pod's template, for the paths of its fields.
     """
     shared = {name: _encode_shared_pool_reason(reason, manifest) for name, reason in derivation.shared.items()}
-    near = derivation.nearest
+    near, machine = derivation.nearest, managers.machine
+    placed_containers = placements(grants, derivation.pod, managers.gates, SpecialCPUs.of(managers))
     return {
         "pod": derivation.pod.namespaced_name,
         "qos": str(derivation.exclusive_requests.qos),
@@ -53,9 +50,9 @@ def encode_explanation(
                 "memory": block_objects(placed.memory),
                 "whyShared": shared.get(placed.container),
                 **encode_core_types(machine, placed.cpus, placed.isolation),
-                **(encode_idle_cpus(machine, grants, derivation.pod, placed.container) if machine else {}),
+                **encode_idle_cpus(machine, grants, derivation.pod, placed.container),
             }
-            for placed in (placements(grants, derivation.pod, gates, special) if derivation.admitted else ())
+            for placed in (placed_containers if derivation.admitted else ())
         ],
         "resources": [
             {

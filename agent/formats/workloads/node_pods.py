@@ -57,7 +57,7 @@ class NodePod:
     running: str = ""
     instances: Mapping[str, str] = field(default_factory=dict)  # container id -> name
     controller: str = ""  # the kind of its controlling owner; "" if it has none
-    controller_name: str = field(default="", kw_only=True)
+    controller_name: str = ""
     # the desired and actual resources, if they differ from the allocated ones
     resize: Resize = field(default_factory=Resize)
     phase: str = ""  # status.phase

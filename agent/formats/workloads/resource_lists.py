@@ -43,11 +43,6 @@ def _decode_amount(field: Field) -> Quantity:
         raise field.error(str(error), hint=error.hint) from error
 
 
-def decode_optional(field: Field) -> ResourceList | None:
-    """Decode an optional ResourceList. Return None, rather than an empty list, if the field is absent."""
-    return decode_resources(field) if field.present else None
-
-
 def encode_resources(resources: ResourceList) -> dict[str, str]:
     """Encode a core/v1 ResourceList with canonical quantities."""
     return {name: str(amount) for name, amount in resources.items()}

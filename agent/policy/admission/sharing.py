@@ -85,8 +85,8 @@ class SharingReason:
     # Nothing in the pod's spec asks for exclusive CPUs. The advice is then an option, not a fix.
     is_optional: bool = False
     # Another fix: the requests and limits of a `spec.resources` that pins this container, and what else that takes.
-    pod_resources: ResourceList | None = field(default=None, kw_only=True, hash=False)
-    pod_resources_step: str = field(default="", kw_only=True)
+    pod_resources: ResourceList | None = field(default=None, hash=False)
+    pod_resources_step: str = ""
 
     def __str__(self) -> str:
         return f"{self.message}; {self.advice}" if self.advice and not self.is_optional else self.message

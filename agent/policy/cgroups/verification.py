@@ -79,13 +79,12 @@ class NodeVerification:
 
     @classmethod
     def from_verdicts(
-        cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict], generations: Mapping[str, int] | None = None
+        cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict], generations: Mapping[str, int]
     ) -> NodeVerification:
         """Group the containers' verification results by pod. If a container has two instances, keep the worse result.
 
         generations: see `CheckedPod`; by UID.
         """
-        generations = generations or {}
         by_pod: dict[str, dict[str, ContainerVerdict]] = {}
         ids: dict[str, dict[str, str]] = {uid: {} for uid in generations}
         for key, verdict in verdicts.items():

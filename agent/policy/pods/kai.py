@@ -42,7 +42,7 @@ class GPURequest:
     memory_mib: int = 0
     mig_slices: int = 0  # counted one by one
     problems: tuple[str, ...] = field(default=())  # invalid annotations, which are ignored
-    claimed: int = field(default=0, kw_only=True)  # whole GPUs from resource claims
+    claimed: int = 0  # whole GPUs from resource claims
 
     def hundredths(self, device_memory_mib: int | None) -> int:
         """Return the request in hundredths of a GPU, the unit that KAI-Scheduler uses.

@@ -141,7 +141,7 @@ class DesiredPod:
     terminal: bool = False  # on a Kubernetes node: the pod has terminated permanently
     running: str = ""  # on a Kubernetes node: the last running container, in start order
     controller: str = ""  # the kind of its controlling owner; "" if it has none
-    controller_name: str = field(default="", kw_only=True)
+    controller_name: str = ""
     line: int = field(default=0, compare=False)  # the manifest line on which the pod starts
     findings: tuple[LintFinding, ...] = field(default=(), compare=False)  # keys of its manifest that have no effect
     resize: Resize = NO_RESIZE  # on a Kubernetes node: the desired and actual sizes from the pod's status
@@ -154,11 +154,11 @@ class DesiredPod:
     is_finishing: bool = False  # on a Kubernetes node: its app containers have exited permanently
     grace_seconds: int = DEFAULT_GRACE_SECONDS  # of a manifest: its terminationGracePeriodSeconds
     # the decoded manifest without its status, cpu and memory
-    manifest: Mapping[str, Any] | None = field(default=None, compare=False, repr=False, kw_only=True)
-    finished_init_containers: tuple[ContainerCgroup, ...] = field(default=(), kw_only=True)  # from the pod's status
-    awaits_restart: bool = field(default=False, kw_only=True)  # the kubelet is stopping a container for a resize
+    manifest: Mapping[str, Any] | None = field(default=None, compare=False, repr=False)
+    finished_init_containers: tuple[ContainerCgroup, ...] = ()  # from the pod's status
+    awaits_restart: bool = False  # the kubelet is stopping a container for a resize
     # on a Kubernetes node: `metadata.generation`, if the status shows that the kubelet has applied it
-    applied_generation: int | None = field(default=None, kw_only=True)
+    applied_generation: int | None = None
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
     is_initializing: bool = field(init=False, compare=False, repr=False)  # an init container runs, or has yet to run
 

@@ -12,7 +12,6 @@ from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.resize.state import same_sizes
 
-STARTED, COMPLETED, ERROR = "ResizeStarted", "ResizeCompleted", "ResizeError"
 # the Event reason for each state of a pending resize
 WAITING: Mapping[ResizeState, str] = {
     ResizeState.DEFERRED: "ResizeDeferred",

@@ -38,7 +38,7 @@ class KnownObjects:
     tree: QueueTree
     directory: Directory
     refused: tuple[QueueProblem, ...] = ()  # invalid queues, which the tree and directory omit
-    gpu_counts: Mapping[str, GPUCount] = field(default_factory=dict, kw_only=True)  # by key
+    gpu_counts: Mapping[str, GPUCount] = field(default_factory=dict)  # by key
 
     @classmethod
     def none(cls) -> KnownObjects:
@@ -54,7 +54,7 @@ class ObjectChanges:
     groups: set[GroupKey] | None  # pod groups whose pod charges may have changed; None means all
     pods: PodChanges  # changes to the pods that are listed in the objects
     nodes: bool  # whether any node was added, deleted or changed
-    claims: Collection[str] = field(default=(), kw_only=True)  # the keys of the GPU counts that have changed
+    claims: Collection[str] = ()  # the keys of the GPU counts that have changed
 
 
 def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:

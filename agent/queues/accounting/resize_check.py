@@ -290,16 +290,6 @@ def review_manifest_resizes(
         yield answer, why
 
 
-def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], now: float) -> dict[str, str]:
-    """Check resizes of manifest pods against their queues, and return the rejection messages by "namespace/name".
-
-    resizes: an (old pod, new pod) pair for each resize.
-    """
-    pairs = list(resizes)
-    answers = zip(pairs, review_manifest_resizes(accountant, pairs, now), strict=True)
-    return {old.namespaced_name: answer.message for (old, _), (answer, _) in answers if not answer.allowed}
-
-
 def _resources_freed_by_downsize(accountant: Accountant, pod: Pod, rule: ResizeRule) -> PodCharge | None:
     """Return the resources freed by a downsize that the pod's node has not reported yet.
 

@@ -73,8 +73,8 @@ class Capture:
     is_alone: bool = (
         False  # the hosting agent's node has reported, and no other node is expected, even if not `complete`
     )
-    pods_with_unknown_claims: int = field(default=0, kw_only=True)
-    gpu_nodes: frozenset[str] = field(default=frozenset(), kw_only=True)  # the nodes on which pods use GPUs
+    pods_with_unknown_claims: int = 0
+    gpu_nodes: frozenset[str] = frozenset()  # the nodes on which pods use GPUs
 
     def part(self, shard: str | None = "") -> Part:
         """Return the part of the cluster that a SchedulingShard manages.

@@ -10,16 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.model.queue import ZERO, QueueShares
-from agent.queues.rules.options import QueueOptions
-from agent.queues.rules.quantities import summed
+from agent.model.queue import ZERO
 from agent.queues.rules.reclaim import Reclaimer, can_reclaim
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.node_fit import NodeNeeds
-from agent.queues.scheduler.reclaim_search import VictimPiece, victim_order
+from agent.queues.scheduler.reclaim_search import victim_order
 from agent.queues.scheduler.room import JobPod, Room
 from agent.queues.scheduler.scenario import Session
-from agent.queues.scheduler.turns import Turns, Work
+from agent.queues.scheduler.turns import Work
 from agent.queues.scheduler.victims import Finding, VictimSearch
 
 
@@ -42,27 +40,3 @@ def search_for_resize(pod: JobPod, job: Job, session: Session, search: VictimSea
     reclaimer = Reclaimer(job.queue, ZERO, job.preemptible)
     is_allowed = can_reclaim(session.shares, reclaimer, session.options).allowed
     return search.reclaim(work, reclaimer, order) if is_allowed else Finding()
-
-
-def make_room_for(
-    pod: JobPod,
-    work: Work,
-    order: Turns,
-    shares: QueueShares,
-    room: Room,
-    options: QueueOptions,
-    now: float,
-    *,
-    reclaims: bool,
-) -> list[VictimPiece] | None:
-    """Return the jobs of `order` that `search_for_resize` displaces, or None. This is the interface of earlier releases."""
-    works = {}
-    turns = order.fork()
-    while (other := turns.next()) is not None:
-        works[other.job.name] = other
-        turns.done()
-    total = summed(share.fair_share for share in shares.values() if not share.parent)
-    session = Session(works, {}, dict(shares), total, room, options)
-    search = VictimSearch(session, now, options.search_effort)
-    outcome = search_for_resize(pod, work.job, session, search, reclaims=reclaims).outcome
-    return outcome.displaced() if outcome else None

@@ -26,11 +26,9 @@ class NodeNeeds:
     tolerations: tuple[Toleration, ...] = ()
     extras: tuple[tuple[str, float], ...] = ((PODS, 1.0),)  # other resources
     gpu_memory: bool = False  # the pod requests GPU memory, so the node must publish its GPU memory size
-    grows_on: str = field(default="", kw_only=True)  # the node of the deferred resize for which the pod stands in
-    dra_gpus: bool = field(default=False, kw_only=True)  # the pod claims GPUs, which a device plugin cannot provide
-    shared_claims: tuple[tuple[str, int], ...] = field(
-        default=(), kw_only=True
-    )  # claims without a template, and their GPUs
+    grows_on: str = ""  # the node of the deferred resize for which the pod stands in
+    dra_gpus: bool = False  # the pod claims GPUs, which a device plugin cannot provide
+    shared_claims: tuple[tuple[str, int], ...] = ()  # claims without a template, and their GPUs
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +40,7 @@ class NodeFacts:
     not_ready: str = ""  # why the node is unschedulable, if it is
     gpu_memory: bool = True  # the node publishes its GPU memory size
     extras: Mapping[str, float] = field(default_factory=dict)  # other allocatable resources
-    dra_gpus: bool = field(default=False, kw_only=True)  # its ResourceSlices have GPUs
+    dra_gpus: bool = False  # its ResourceSlices have GPUs
 
     @classmethod
     def of(cls, node: ClusterNode) -> NodeFacts:

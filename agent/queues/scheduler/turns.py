@@ -89,17 +89,6 @@ class Work:
         """Return whether any of the job's pods is running on the node."""
         return any(pod.node == node for pod in self.held)
 
-    def next_piece_on(self, node: str, *, whole: bool = True) -> tuple[JobPod, ...]:
-        """Return the next pods to evict to free resources on a node.
-
-        If the job is above its minimum size, return at most one pod from that node. Otherwise fall back to `next_piece`.
-        """
-        if not self.next_piece(whole=False):
-            return self.next_piece(whole=whole)
-        there = next((pod for pod in reversed(self.held) if pod.node == node), None)
-        core = self.job.core(self.held)
-        return () if there is None or there in core else (there,)
-
     def without(self, pods: Iterable[JobPod]) -> Work | None:
         """Return a copy of the job without these running pods, or None if no running pods remain."""
         left, gone = copy(self), {pod.name for pod in pods}

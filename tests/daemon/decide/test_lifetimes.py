@@ -14,9 +14,10 @@ from agent.model.state import PodPhase, State
 from agent.policy.cgroups.intents import CgroupOptions as CgroupRules
 from agent.policy.cgroups.intents import intent
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.podresources import Shape, podresources_view
+from agent.policy.podresources import Shape
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
 from tests.policy.nodes import GIB, machine, managers, pod
+from tests.support.podresources import podresources_view
 from tests.support.state_managers import reconcile, rules, started, stored
 
 A, B = pod("a"), pod("b", cpu="3")

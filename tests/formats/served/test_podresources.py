@@ -22,10 +22,11 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import ContainerKind
 from agent.model.podresources import ContainerView, PodResourcesView, PodView
 from agent.model.state import Grants, MemoryBlock
-from agent.policy.podresources import Shape, podresources_view
+from agent.policy.podresources import Shape
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from tests.serve.kubelets import recorded
+from tests.support.podresources import podresources_view
 from tests.support.shared import SHARED
 
 SAMPLES = SHARED / "samples" / "kubelet"

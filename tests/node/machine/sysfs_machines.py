@@ -16,11 +16,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import agent.examples
-from agent.display.topology_text import render_text
 from agent.formats.results.topology_json import render_json
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
 from tests.node.machine.sysfs_tree import Style, TreeCache, TreeCPU, TreeMachine, TreeNode, regular, write_tree
+from tests.support.topology_text import render_text
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 FIXTURES = REPOSITORY / "fixtures" / "sysfs"

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from agent.display.topology_text import render_text
 from agent.node.machine.capture import capture_topology_files
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.policy.nodes import managers, pod
 from tests.support.state_managers import reconcile, rules, started
+from tests.support.topology_text import render_text
 
 ZEN_5C = [5_157_000] * 2 + [3_289_000] * 2
 TYPES = {"performance": "0-1", "efficiency": "2-3"}

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.display.topology_svg import render_svg
-from agent.display.topology_text import render_text
 from agent.formats.results.topology_json import render_json
 from agent.model.cpuset import CPUSet, union
 from agent.model.topology import Topology
@@ -18,6 +17,7 @@ from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from tests.node.machine.sysfs_machines import MACHINES, tree_files
 from tests.node.machine.sysfs_tree import write_tree
+from tests.support.topology_text import render_text
 
 CONTENTS = st.one_of(
     st.none(),

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from agent.display.topology_text import render_text
 from agent.formats.results.topology_json import render_json
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -18,6 +17,7 @@ from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES, MACHINE
 from tests.node.machine.sysfs_reading import groups
 from tests.node.machine.sysfs_tree import Style, regular, write_tree
 from tests.support.shared import SHARED
+from tests.support.topology_text import render_text
 
 CPU = "sys/devices/system/cpu"
 MACHINE_DIRECTORIES = sorted(path for path in FIXTURES.iterdir() if path.is_dir())

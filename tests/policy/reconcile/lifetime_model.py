@@ -32,7 +32,7 @@ from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet, node_ids, union
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import CPU_PREFERENCES, ContainerKind
-from agent.model.podresources import NodeDevices, PodDevices
+from agent.model.podresources import NodeDevices, PassedDevices, PodDevices
 from agent.model.state import FirstGrant, PodPhase, State
 from agent.node.state.files import FileOps
 from agent.policy.allocation.scopes import admit
@@ -40,7 +40,7 @@ from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.grants import ResizeReservation, fresh, without_reserved
 from agent.policy.managers import policy_in_force, start
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.podresources import podresources_view
+from agent.policy.podresources import PodResourcesViewBuilder
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.devices import misaligned
 from agent.policy.reconcile.observation import DesiredPod, Observation
@@ -774,7 +774,9 @@ class Life(Model):
         }
         check_worst_placement(state, cgroups, self.managers.machine.nodes_with_memory)
         users = Counter(cpu for pod in pods for each in lasting(pod) for cpu in cgroups[pod.uid, each.name].cpus)
-        for pod, served in zip(pods, podresources_view(pods, grants, CPUSet()).pods, strict=True):
+        of_pods = replace(self.state, grants=grants, pods={pod.uid: self.state.pods[pod.uid] for pod in pods})
+        view = PodResourcesViewBuilder().build_view(of_pods, CPUSet(), PassedDevices())
+        for pod, served in zip(pods, view.pods, strict=True):
             uid, reported, is_marked = pod.uid, report.pods[pod.uid], self.state.pods[pod.uid].degraded is not None
             assert bool(reported.degraded) == is_marked
             assert {cpu for held in reported.held.values() for cpu in held.cpus} == set(

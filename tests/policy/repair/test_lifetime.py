@@ -16,7 +16,7 @@ from agent.node.state.store import StateStore
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.managers import ManagerConfig, policy_in_force, start
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.podresources import PodResourcesViewBuilder, podresources_view
+from agent.policy.podresources import PodResourcesViewBuilder
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.repair.apply import with_safe_steps
 from agent.policy.repair.plan import RepairPlan
@@ -101,7 +101,8 @@ class Node:
 
     def served(self, name):
         """Return each container's own CPUs and GiB in PodResources."""
-        (view,) = podresources_view([self.state.pods[name].pod], self.state.grants, CPUSet()).pods
+        views = PodResourcesViewBuilder().build_view(self.state, CPUSet(), PassedDevices()).pods
+        (view,) = (each for each in views if each.name == self.state.pods[name].pod.name)
         return {
             each.name: (str(each.cpus), sum(block.size for block in each.memory) // GIB) for each in view.containers
         }

@@ -14,9 +14,10 @@ from agent.errors import AgentError
 from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import OutsideParentError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
-from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
+from agent.policy.cgroups.names import Driver
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import remove_with_tasks
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 
 _ROOT = Path("/sys/fs/cgroup")
 

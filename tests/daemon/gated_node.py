@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
+from agent.policy.cgroups.names import Driver
 from tests.kube.servers import Answer, Asked, pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.node.cgroups.containerd import Containerd
 from tests.support.agents import Agent, running
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 from tests.support.waiting import wait_until
 
 FIRST_ACT = "busybox grep Cpus_allowed_list /proc/self/status"

@@ -23,7 +23,7 @@ from agent.node.cgroups.files import TimeLimitedCgroupFiles
 from agent.node.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.state.store import StateWriteError
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.cgroups.settings import Settings
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
@@ -31,6 +31,7 @@ from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import pod
 from tests.support.agents import pod_text
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.faults import StruckOps
 from tests.support.state_managers import rules, started, stored
 from tests.support.waiting import wait_until

@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver, pod_cgroup
+from agent.policy.cgroups.names import Driver
 from tests.daemon.enforce.kubelet_node import KubeletNode, beside  # noqa: F401
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.waiting import wait_for_value, wait_until
 
 pytestmark = pytest.mark.real

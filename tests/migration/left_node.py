@@ -18,7 +18,7 @@ from agent.migration.unpin import unpin_cgroups
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.model.state import EMPTY_STATE, CPUState, Grants, PodRecord, State
-from agent.policy.cgroups.names import Driver, pod_cgroup
+from agent.policy.cgroups.names import Driver
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.systemd_units import id_bytes, properties_of
 from agent.policy.pods.cpu_limits import kubelet_limit_millis, pod_limit_millis
@@ -28,6 +28,7 @@ from tests.node.cgroups.sandbox_runtime import SandboxRuntime, sandbox_runtime
 from tests.node.cgroups.scripted_manager import nothing
 from tests.node.cgroups.scripted_units import Subtree
 from tests.support.agents import TWO_SOCKETS
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.runtime_names import Runtime, container_leaf
 
 EVERYTHING = ("0-31", "0-1")  # the CPUs and NUMA nodes of TWO_SOCKETS

@@ -11,9 +11,10 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
-from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
+from agent.policy.cgroups.names import Driver
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 from tests.support.runtime_names import Runtime, container_leaf
 
 ALL, SHARED, OWN = (CPUSet.parse(text) for text in ("0-7", "0-1,5-7", "2-3"))

@@ -24,7 +24,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.machine.topology import read_topology
 from agent.policy.admission.pod import admit_pod
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
@@ -33,6 +33,7 @@ from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.machine.sysfs_machines import FIXTURES, gb200_like
 from tests.node.machine.sysfs_tree import write_tree
 from tests.policy.nodes import GIB, machine, managers, pod
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.nodes import admitted
 from tests.support.states import EPOCH
 

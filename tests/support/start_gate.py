@@ -25,7 +25,7 @@ from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
 from agent.proto import nri_v1alpha1_pb2 as nri
@@ -35,6 +35,7 @@ from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.nri_runtime import FakeRuntime
 from tests.policy.nodes import pod
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.state_managers import started
 from tests.support.waiting import wait_until
 

@@ -179,16 +179,6 @@ def _child_cgroup_path(parent: PurePosixPath, name: str) -> PurePosixPath:
     return parent / (f"{parent.stem}-{name.replace('-', '_')}.slice" if parent.suffix == ".slice" else name)
 
 
-def qos_cgroup(driver: Driver, qos: QOSClass, cgroup_root: str = "/") -> PurePosixPath:
-    """Return the cgroup path of a QoS class, for a kubelet with this cgroup driver and `cgroupRoot`."""
-    return KubepodsCgroup.from_cgroup_root(driver, cgroup_root).qos_cgroup_path(qos)
-
-
-def pod_cgroup(driver: Driver, qos: QOSClass, uid: str, cgroup_root: str = "/") -> PurePosixPath:
-    """Return the cgroup path of a pod, for a kubelet with this cgroup driver and `cgroupRoot`."""
-    return KubepodsCgroup.from_cgroup_root(driver, cgroup_root).pod_cgroup_path(qos, uid)
-
-
 @dataclass(frozen=True, slots=True)
 class ParsedCgroup:
     """The QoS class, pod UID and container id parsed from a cgroup path under kubepods."""

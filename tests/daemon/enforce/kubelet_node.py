@@ -13,10 +13,11 @@ import pytest
 
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
+from agent.policy.cgroups.names import Driver
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.support.agents import Agent, affinity, running
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 from tests.support.runtime_names import Runtime, container_leaf
 from tests.support.waiting import wait_until
 

@@ -13,10 +13,11 @@ import pytest
 from agent.commands.release import format_release_result
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
+from agent.policy.cgroups.names import Driver
 from agent.policy.cgroups.settings import Settings
 from tests.daemon.enforce.kubelet_node import KubeletNode, beside  # noqa: F401
 from tests.support.agents import affinity
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -15,11 +15,12 @@ from agent.daemon.inbox import ChangedInput
 from agent.model.pod import QOSClass
 from agent.model.state import PodPhase, ResizeState
 from agent.node.state.store import NAME, StateWriteError
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.control_client import FINISHED, PREPARE
 from tests.daemon.simulation import GIB, Simulation
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.waiting import wait_until
 
 PID = 100

@@ -17,11 +17,12 @@ from agent.model.state import CPUState, Grants, PodRecord, State
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.reconcile.observation import DesiredPod
 from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import machine, pod
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.state_managers import started
 from tests.support.states import EPOCH
 from tests.support.waiting import wait_until

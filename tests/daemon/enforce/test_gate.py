@@ -15,12 +15,13 @@ import pytest
 from agent.formats.protocols.nri import Event, NRIError
 from agent.model.pod import QOSClass
 from agent.node.state import file_names
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.managers import start
 from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.simulation import Disk
 from tests.policy.nodes import machine, managers, pod
 from tests.policy.nodes import managers as managers_of
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
 from tests.support.start_gate import ID, Node, gated, list_causes, request
 from tests.support.state_managers import rules

@@ -21,11 +21,12 @@ from agent.node.cgroups.drop_ins import TRANSIENT_UNITS
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.cgroups.settings import Settings
 from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.policy.nodes import managers, pod
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
 from tests.support.start_gate import ID, gated, request
 from tests.support.state_managers import T8, rules

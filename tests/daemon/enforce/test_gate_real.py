@@ -14,11 +14,12 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient
-from agent.policy.cgroups.names import Driver, pod_cgroup
+from agent.policy.cgroups.names import Driver
 from agent.policy.cgroups.settings import Settings
 from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.gated_node import Node, gated_node, until_connected
 from tests.node.cgroups.containerd import Containerd, private_containerd
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

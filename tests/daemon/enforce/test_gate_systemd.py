@@ -14,10 +14,11 @@ from agent.node.cgroups.drop_ins import DropIns
 from agent.node.cgroups.files import TimeLimitedCgroupFiles
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.state.files import FileOps
-from agent.policy.cgroups.names import Driver, pod_cgroup
+from agent.policy.cgroups.names import Driver
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.process.bounded_calls import BoundedCalls
 from tests.node.cgroups.scripted_units import Subtree
+from tests.support.cgroup_paths import pod_cgroup
 
 POD = pod_cgroup(Driver.SYSTEMD, QOSClass.GUARANTEED, "db")
 SCOPE = POD / f"crio-{'c' * 64}.scope"

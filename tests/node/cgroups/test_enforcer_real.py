@@ -20,18 +20,11 @@ from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
 from agent.node.machine.processes import find_host_processes_on_cpus, read_cpu_affinity
 from agent.policy.cgroups.intents import CgroupOptions, intent
-from agent.policy.cgroups.names import (
-    CgroupKey,
-    ContainerCgroup,
-    Driver,
-    KubepodsCgroup,
-    PodCgroup,
-    QOSCgroup,
-    pod_cgroup,
-)
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Driver, KubepodsCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import pins
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent, sleeper
+from tests.support.cgroup_paths import pod_cgroup
 
 pytestmark = pytest.mark.real
 PROC = Path("/proc")

@@ -11,8 +11,9 @@ from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import RuntimeCallError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.support.cgroup_paths import pod_cgroup
 from tests.support.runtime_names import Runtime, container_leaf
 
 DB, PAUSE, WEB = "a" * 64, "b" * 64, "c" * 64

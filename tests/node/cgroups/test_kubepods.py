@@ -9,16 +9,9 @@ import pytest
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
-from agent.policy.cgroups.names import (
-    ContainerCgroup,
-    Driver,
-    KubepodsCgroup,
-    PodCgroup,
-    QOSCgroup,
-    pod_cgroup,
-    qos_cgroup,
-)
+from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup, PodCgroup, QOSCgroup
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 from tests.support.runtime_names import Runtime, container_leaf
 
 DB, PAUSE, WEB = "a" * 64, "b" * 64, "c" * 64

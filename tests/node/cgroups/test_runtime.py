@@ -14,7 +14,7 @@ from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
 from agent.policy.cgroups.intents import CgroupOptions, Intents
-from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.names import ContainerCgroup, Driver
 from agent.policy.cgroups.pins import pins_of
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
@@ -22,6 +22,7 @@ from agent.process.bounded_calls import BoundedCalls
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.storing_runtime import StoringRuntime
 from tests.policy import nodes
+from tests.support.cgroup_paths import pod_cgroup
 
 
 def test_unresponsive_runtime_blocks_the_caller_only_once(tmp_path):

@@ -18,9 +18,8 @@ from agent.policy.cgroups.names import (
     checked_uid,
     exec_cgroup,
     parse_cgroup,
-    pod_cgroup,
-    qos_cgroup,
 )
+from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
 from tests.support.runtime_names import Runtime, container_leaf
 from tests.support.shared import SHARED
 

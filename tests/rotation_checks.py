@@ -50,9 +50,7 @@ CHECKS = {
             "tests/e2e/test_lifecycle.py",
         ),
     ),
-    "device-upgrade": Check(
-        "1", 14, "cluster", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py"), runs_on_oldest=False
-    ),
+    "device-upgrade": Check("1", 14, "cluster", DEVICE_PLUGIN, runs_on_oldest=False),
     "image": Check(
         "2",
         2,

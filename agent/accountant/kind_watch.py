@@ -53,7 +53,7 @@ class WatchedKind:
 
 
 POD = WatchedKind("Pod", "v1", "/api/v1/pods")
-# These kinds only add GPUs, and the account of an earlier release may not list them. Nothing waits or fails for them.
+# These kinds only add GPUs, and the accountant's role may not allow listing them. Nothing waits or fails for them.
 DRA_KINDS = (
     WatchedKind(SLICE, DRA_API, f"/apis/{DRA_API}/resourceslices", optional=True, is_checked=False),
     WatchedKind(CLAIM, DRA_API, f"/apis/{DRA_API}/resourceclaims", optional=True, is_checked=False),

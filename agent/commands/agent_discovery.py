@@ -26,7 +26,7 @@ CONFIG_NAME = "config.yaml"
 SETTINGS_NAME = "config.d/directory.yaml"
 LINKED_CONFIG_NAME = "linked-config/config.yaml"  # exists while the agent there uses --config
 _SOCKET_KEY = "control.socket"
-_LINK_PATTERN = "directory*"  # up to 0.4.0, the only link was `directory`
+_LINK_PATTERN = "directory*"  # one link for each agent that runs with --directory
 
 
 def find_control_socket() -> Path:

@@ -198,10 +198,11 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
     """
     values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory).resolve()
+    client = ControlClient(Path(values.control.socket))
     try:
-        response = ControlClient(Path(values.control.socket)).call(
-            "repair", {"directory": str(directory), "apply": apply_}
-        )
+        if apply_:
+            client.fetch_status(cached=True)  # an agent of another version must not repair anything
+        response = client.call("repair", {"directory": str(directory), "apply": apply_})
     except AgentNotRunningError:
         return None
     steps: Steps | None = response["steps"]

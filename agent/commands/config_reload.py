@@ -42,14 +42,11 @@ def reload(socket: Path) -> int:
             error.hint = f"{error.hint}; {outcome}".removeprefix("; ")
         raise
     print_lines(_format_changes(result))
-    print_lines(_format_consequences(before, client.call("status", {}), has_keys="needsRestart" in result))
+    print_lines(_format_consequences(before, client.call("status", {})))
     return 0
 
 
 def _format_changes(result: Mapping[str, Any]) -> Iterator[str]:
-    if "applied" not in result:  # an agent up to 0.4.0
-        yield "reloaded"
-        return
     if result["applied"]:
         yield f"applied: {', '.join(result['applied'])}"
     if result["needsRestart"]:
@@ -62,20 +59,17 @@ def _format_changes(result: Mapping[str, Any]) -> Iterator[str]:
     yield from result["remarks"]
 
 
-def _format_consequences(before: Status, after: Status, *, has_keys: bool) -> Iterator[str]:
-    """Yield the agent's problems, and the pods that the reload has affected.
-
-    has_keys: whether the keys that need a restart have already been listed.
-    """
+def _format_consequences(before: Status, after: Status) -> Iterator[str]:
+    """Yield the agent's problems, and the pods that the reload has affected."""
     if not after["ready"]:
         yield "the agent is not ready"
     for problem in after["problems"]:
-        if not (has_keys and problem.startswith(DIFFERS)):
+        if not problem.startswith(DIFFERS):  # those keys have already been listed
             yield f"problem: {problem}"
     degraded_before = {pod["uid"]: pod["degraded"] for pod in before.get("pods", ())}
     for pod in after["pods"]:
         name = f"{pod['namespace']}/{pod['name']}"
-        if why := pod.get("notPinned"):
+        if why := pod["notPinned"]:
             yield f"pod {name} is not pinned: {why}"
         if pod["degraded"] and pod["degraded"] != degraded_before.get(pod["uid"]):
             yield f"pod {name} is degraded: {pod['degraded']}"

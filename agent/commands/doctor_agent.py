@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent import __version__
 from agent.config.compare import digest_config
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
@@ -31,7 +30,7 @@ from agent.policy.host_units.unit_graph import AGENT_UNIT
 from agent.process.own_pod import hint_for_deployment, own_pod_name
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
 from agent.serve.control import ControlDeniedError
-from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
+from agent.serve.control_client import AgentNotRunningError, AgentVersionError, ControlClient, RemoteError
 from agent.serve.sockets import SocketInUseError, SocketPathError, check_sockets_not_in_use
 from agent.setup.servers import configured_sockets
 
@@ -41,10 +40,6 @@ _NOT_LISTENING = "it is still starting, hangs, or has another control.socket"
 _RESTART = hint_for_deployment(
     on_host="read the agent's log (`journalctl -u pinfold`), then restart it (`systemctl restart pinfold`)",
     in_pod="run `kubectl logs` for this pod, then delete the pod to restart the agent",
-)
-_MATCH_VERSIONS = hint_for_deployment(
-    on_host="restart the agent (`systemctl restart pinfold`), or run the pinfold command that was installed with it",
-    in_pod="run this command in the pod of the running agent, or stop the node's other agent",
 )
 
 
@@ -86,6 +81,8 @@ def probe_agent(loaded: LoadedConfig) -> AgentProbe:
                 findings += _check_checkpoint(Path(config.state.directory))
             findings.append(_skip_containers(error))
         return AgentProbe(tuple(findings))
+    except AgentVersionError as error:
+        return AgentProbe(tuple(_check_other_version(error, config)), snapshot=error)
     except AgentError as error:
         if _is_denied(error):
             return AgentProbe((_skip_containers(error),))
@@ -96,8 +93,10 @@ def probe_agent(loaded: LoadedConfig) -> AgentProbe:
 def _does_loop_respond(client: ControlClient) -> bool:
     try:
         client.call(REFRESH, {})
-    except RemoteError as error:  # the loop of an earlier version responds that it does not know the method
-        return error.kind != RequestCancelledError.__name__
+    except RemoteError as error:
+        if error.kind != RequestCancelledError.__name__:
+            raise
+        return False
     return True
 
 
@@ -106,18 +105,25 @@ def _probe_running_agent(client: ControlClient, config: Config) -> AgentProbe:
     status, findings = client.fetch_status(), list(_check_sockets(config))
     try:
         answer = client.call("snapshot", {})
-    except AgentError as error:  # an agent before 0.3.0 does not know the method
-        unknown = CheckResult("agent", Severity.WARNING, f"cannot read the agent's version: {error}", error.hint)
+    except AgentError as error:
+        unknown = CheckResult("agent", Severity.WARNING, f"cannot read the agent's state: {error}", error.hint)
         return AgentProbe((unknown, *findings), status, error)
-    version = answer["version"]
     if status["ready"]:
-        findings.insert(0, CheckResult("agent", Severity.OK, f"version {version} is running and ready"))
-    if version == __version__:
-        return AgentProbe(tuple(findings), status, answer["snapshot"])
-    text = f"the running agent is version {version}, but this command is version {__version__}"
-    findings.append(CheckResult("agent", Severity.WARNING, text, _MATCH_VERSIONS))
-    unreadable = AgentError("the running agent is another version", hint="restart the agent")
-    return AgentProbe(tuple(findings), status, unreadable)
+        findings.insert(0, CheckResult("agent", Severity.OK, f"version {answer['version']} is running and ready"))
+    return AgentProbe(tuple(findings), status, answer["snapshot"])
+
+
+def _check_other_version(mismatch: AgentVersionError, config: Config) -> Iterator[CheckResult]:
+    """Report an agent of another version. Only its readiness can be checked."""
+    yield CheckResult("agent", Severity.WARNING, str(mismatch), mismatch.hint)
+    client = ControlClient(Path(config.control.socket), timeout_seconds=TIMEOUT_SECONDS, any_version=True)
+    try:
+        if not client.fetch_status(cached=True)["ready"]:
+            yield _fail(f"{_name_agent(config)} is not ready")
+    except AgentError as error:
+        if not _is_denied(error):
+            yield _fail(f"{_name_agent(config)} does not respond correctly: {error}")
+    yield CheckResult("containers", Severity.WARNING, "not checked: the running agent is another version")
 
 
 def _check_sockets(config: Config) -> Iterator[CheckResult]:

@@ -66,7 +66,7 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
             format_hint("run `pinfold pin --container NAME` and start the container with the printed option"),
             err=True,
         )
-    client = ControlClient(socket)
+    client = ControlClient(socket, any_version=True)  # a service may start or end during an upgrade
     granted: list[ExecGrant] = []
 
     def request_container_cgroups(pid: int) -> Sequence[Path]:

@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from agent import __version__
 from agent.commands.explain_interference import add_interference_findings
 from agent.commands.explain_offline import open_offline_node
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
@@ -154,8 +153,7 @@ def command(
 
 def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
     """Return the lines of an explanation, and color the verdict, such as "admitted", at the end of the first line."""
-    text = result.get(form, result["text"])  # older agents send no brief text
-    first, *rest = replace_cores_with_cpus(text).split("\n")
+    first, *rest = replace_cores_with_cpus(result[form]).split("\n")
     subject, qos, verdict = first.rpartition(f"  {result['json']['qos']}, ")
     return [subject + qos + toned(verdict, _choose_tone(result["json"])), *rest]
 
@@ -246,20 +244,16 @@ def _explain_pod(client: ControlClient, name: str, namespace: str | None) -> Seq
 
 
 def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:
-    """Return the agent's snapshot; None if only the agent can decide, because of its version, a queue or a device."""
+    """Return the agent's snapshot; None if only the agent can decide, because of a queue or a device."""
     try:
         answer = client.call("snapshot", {})
     except AgentNotRunningError as error:
         raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
-    except RemoteError as error:
-        if error.kind != BadInputError.__name__:  # the call has no parameters, so the agent does not know the method
-            raise
-        return None
-    if (label := answer.get("queueLabel")) and any(is_queued(pod, label) for pod in pods):
+    if (label := answer["queueLabel"]) and any(is_queued(pod, label) for pod in pods):
         return None
     if any(valid_preferences(pod).device for pod in pods):
         return None
-    return decode_snapshot(answer["snapshot"]) if answer["version"] == __version__ else None
+    return decode_snapshot(answer["snapshot"])
 
 
 def _explain_manifest_file(

@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.display.interference import render_finding
-from agent.errors import AgentError, BadInputError
+from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.usage import read_cpu_counters, read_memory_by_node
@@ -50,15 +50,12 @@ Encoded = Mapping[str, Any]
 
 def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded:
     """Add interference findings to the agent's explanation of a running pod."""
-    try:
-        site = client.call("interference", {"pod": result["json"]["pod"]})
-    except BadInputError:  # an older agent does not support this request
-        return result
+    site = client.call("interference", {"pod": result["json"]["pod"]})
     findings = diagnose_interference(site)
     # An agent without cgroups measures nothing, and the explanation already has a note about that.
     shown = [each for each in findings if each["reason"] not in (SIMULATED, BACKEND_NONE)]
     lines = [line for each in shown for line in render_finding(each)]
-    texts = {form: "\n".join([result[form], *lines]) for form in ("text", "brief") if form in result}
+    texts = {form: "\n".join([result[form], *lines]) for form in ("text", "brief")}
     return {**result, **texts, "json": {**result["json"], "interference": findings}}
 
 

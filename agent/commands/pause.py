@@ -54,7 +54,7 @@ def _describe_pause(before: Mapping[str, Any]) -> str:
 
 
 def _describe_resumption(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
-    if before and not before["paused"] and not before.get("released"):
+    if before and not before["paused"] and not before["released"]:
         yield "resumed: nothing changed, because the node was not paused"
     elif after and after["policy"]["cpuManagerPolicy"] == "none":
         yield "resumed: no container gets exclusive CPUs, because cpuManagerPolicy is none"

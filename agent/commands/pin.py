@@ -34,7 +34,7 @@ from agent.model.plurals import format_count, format_numa_nodes
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
 from agent.model.problems import ProblemKind
 from agent.model.quantity import Quantity, QuantityError
-from agent.model.queue import QUEUE_LABEL, Preemptibility
+from agent.model.queue import Preemptibility
 from agent.model.verdicts import format_cause
 from agent.node import host_services, services, stop_guards
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
@@ -264,11 +264,11 @@ def pin_workload(
     announce: prints a line before anything is changed.
     Raises AgentError on failure, after rolling back the changed files. A signal rolls them back too.
     """
-    clients.agent.call("pin-slice", {})  # fail early if the node does not support pinning
+    clients.agent.call("pin-slice", {"uid": ""})  # fail early if the node does not support pinning
     service = "" if container else services.find_service_to_pin(clients.systemd, name)
     pod = pod_name(service or name)
     answer = clients.agent.call("pin-slice", {"uid": pod_uid(pod)})
-    unit, abandoned = str(answer["slice"]), answer.get("abandoned", ())  # older agents do not send this field
+    unit, abandoned = str(answer["slice"]), answer["abandoned"]
     if service:
         with clients.systemd.reuse_connection():
             services.check_pinnable(clients.systemd, service)
@@ -284,11 +284,11 @@ def pin_workload(
     _check_required_resources(limits, needs_memory=pins_memory and is_changed)
     if MEMORY in limits and limits[MEMORY].number <= 0:
         raise BadInputError(f"{path} has a memory limit of {limits[MEMORY]}", hint="pass --memory, or correct the file")
-    labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
+    labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer["queueLabel"])
     earlier = before.annotations.get(CPU_PREFERENCES, "") if before else ""
     text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
-    affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer.get("affinities", {}).items()}
-    knowledge = AgentKnowledge(affinities, pins_memory, CPUSet.parse(answer.get("isolatedCpus", "")))
+    affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer["affinities"].items()}
+    knowledge = AgentKnowledge(affinities, pins_memory, CPUSet.parse(answer["isolatedCpus"]))
     has_moved = bool(service) and services.get_service_slice(clients.systemd, service) == unit
     earlier_size = Size.of([before]) if before and has_moved else None
     warnings = _check_settings(clients, service, unit, path, text, knowledge, earlier_size)
@@ -305,20 +305,19 @@ def pin_workload(
         hint = "; ".join(filter(None, (preview["hint"], preview.get("queue", {}).get("noReclaim"))))
         raise PinRejectedError(f"pod default/{pod} does not fit: {format_cause(preview['message'])}", hint=hint or None)
     request = {"manifest": text, "given": sorted(resource_limits)}
-    if answer.get("predictsNodes"):
-        prediction = clients.agent.call("pin-nodes", request)
-        # Once the manifest is written, the agent may resize the CPUs before it learns what else the command was given.
-        if (rejection := prediction.get("rejection")) and not holders:
-            raise PinRejectedError(f"pod default/{pod} was rejected: {rejection['message']}", hint=rejection["hint"])
-        if MEMORY in limits:
-            _check_numa_nodes(clients, service, unit, prediction, limits[MEMORY].value())
+    prediction = clients.agent.call("pin-nodes", request)
+    # Once the manifest is written, the agent may resize the CPUs before it learns what else the command was given.
+    if (rejection := prediction.get("rejection")) and not holders:
+        raise PinRejectedError(f"pod default/{pod} was rejected: {rejection['message']}", hint=rejection["hint"])
+    if MEMORY in limits:
+        _check_numa_nodes(clients, service, unit, prediction, limits[MEMORY].value())
     if service and MEMORY in limits and MEMORY not in limits_before:
         for notice in services.describe_oom_policy(clients.systemd, service):
             announce(notice)
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
-    if MEMORY in limits and may_fit and answer.get("preparesMemory"):
+    if MEMORY in limits and may_fit:
         _wait_for_agent(clients, pod, "pin-memory", {"pod": pod, "bytes": limits[MEMORY].value()})
-    drop_in = services.format_drop_in(unit, answer.get("hold", ""))
+    drop_in = services.format_drop_in(unit, answer["hold"])
 
     def set_slice(undo: ExitStack) -> bool:
         is_reloaded = bool(service) and _set_service_slice(clients, service, unit, drop_in, undo)
@@ -358,10 +357,6 @@ def pin_workload(
         status = _fetch_pod_status(clients, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
-        if preferences and not status.get("cpuPreferences"):
-            raise AgentError(
-                "the running agent is too old for --prefer", hint="restart it: `systemctl restart pinfold`"
-            )
         node = clients.agent.fetch_status()
         conflicts = select_problems(node, ProblemKind.CPU_CONFLICT, f"default/{pod}")
         roll_back_if_interrupted()
@@ -380,7 +375,7 @@ def pin_workload(
     displaced += describe_return(node_before, node, f"default/{pod}")
     if preview.get("queue", {}).get("unchecked"):
         displaced.append(f"Warning: {preview['queue']['message']}")
-    if queue and not answer.get("hasAccountant", True):
+    if queue and not answer["hasAccountant"]:
         displaced.append(
             f"Warning: queue {queue} only labels the reports, and limits nothing; set queues.enabled or reports.accountant"
         )
@@ -501,7 +496,7 @@ def _can_roll_back(clients: HostClients, pod: str, manifest: str | None, before:
 def _wait_for_agent(clients: HostClients, pod: str, method: str, params: Mapping[str, Any]) -> None:
     """Repeat a request for as long as the agent is reclaiming memory or CPUs for the pod. Raises AgentError."""
     deadline = time.monotonic() + _RECLAIM_SECONDS
-    while clients.agent.call(method, params).get("reclaiming"):
+    while clients.agent.call(method, params)["reclaiming"]:
         clients.interruptions.stop_if_received()
         if time.monotonic() > deadline:
             why = f"{RECLAIM_IN_PROGRESS}, or evicted pods are still stopping"

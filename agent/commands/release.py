@@ -48,7 +48,7 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
     """
     socket = select_agent_to_change(socket, config, flags)
     try:
-        result = _release_with_agent(ControlClient(socket), apply=mode == "apply")
+        result = _release_with_agent(ControlClient(socket, any_version=True), apply=mode == "apply")
     except AgentNotRunningError:
         result = _release_without_agent(config, flags, apply=mode == "apply")
     print_result(output, result, format_release_result(result))

@@ -171,7 +171,7 @@ def _strip_interference_percentages(status: Status) -> Mapping[str, object]:
 
     The percentages change with every sample, so --watch must not treat them as a status change.
     """
-    return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
+    return {**status, "interference": [each["level"] for each in status["interference"]]}
 
 
 def filter_status(
@@ -201,7 +201,7 @@ def filter_status(
     return {
         **status,
         "pods": admitted,
-        "interference": [each for each in status.get("interference", ()) if each["uid"] in uids],
+        "interference": [each for each in status["interference"] if each["uid"] in uids],
         "refused": [] if exclusive and not refused else rejected,
     }
 
@@ -220,26 +220,21 @@ def format_node_status(
         f"  CPU policy {policy['cpuManagerPolicy']}, memory policy {policy['memoryManagerPolicy']}, "
         f"topology policy {policy['topologyManagerPolicy']}, generation {status['generation']}"
     )
-    if now is not None and "agent" in status:  # older agents do not send this field
+    if now is not None and "agent" in status:
         yield _format_agent_summary(status["agent"], now)
     cpus = status["cpus"]
     online, reserved, shared = (
         format_cpus(CPUSet.parse(each)) for each in (cpus["online"], cpus["reserved"], cpus["shared"])
     )
-    isolated = f", {format_cpus(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
+    isolated = f", {format_cpus(CPUSet.parse(cpus['isolated']))} isolated" if cpus["isolated"] else ""
     yield f"{online} online, {reserved} reserved, {shared} shared{isolated}"
     if policy["cpuManagerPolicy"] == "none":
         yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
         yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": all CPUs are reserved"
-    if status.get("notEnforced"):
+    if status["notEnforced"]:
         yield toned("not enforced", Tone.WARNING) + f": {status['notEnforced']}"
-    elif status["paused"]:  # older agents do not send notEnforced
-        yield (
-            toned("paused", Tone.WARNING)
-            + ": no new exclusive CPUs are allocated (to resume, run `pinfold pause --off`)"
-        )
-    if count := status.get("enforcement", {}).get("not applied"):
+    if count := status["enforcement"].get("not applied"):
         containers = format_count(count, "running container")
         yield toned("not applied", Tone.BAD) + f": the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
@@ -285,7 +280,7 @@ def _format_host_isolation(isolation: HostIsolationEntry) -> str:
     line = f"host isolation ({cpus}): "
     for index, (name, part) in enumerate(isolation["parts"].items()):
         state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
-        pending = f" [waiting for {join_names(names, 2)}]" if (names := part.get("pending")) else ""
+        pending = f" [waiting for {join_names(names, 2)}]" if (names := part["pending"]) else ""
         exempt = f" except {join_names(part['exempt'], 2)}" if part["exempt"] else ""
         line += f"{'; ' if index else ''}{name} " + state + pending + exempt
     return line
@@ -301,8 +296,8 @@ def format_numa_table(nodes: Sequence[NUMAEntry], *, wide: bool, width: int | No
     """
     kinds = dict.fromkeys(table["type"] for node in nodes for table in node["memory"] if table["allocatable"])
     kinds = {kind: None for kind in kinds if wide or kind == "memory"}
-    isolated = ("FREE ISOLATED",) if any(node.get("freeIsolated") for node in nodes) else ()
-    empty = CPUSet.of(node["node"] for node in nodes if not node["cpus"] and not node.get("hasMemory", True))
+    isolated = ("FREE ISOLATED",) if any(node["freeIsolated"] for node in nodes) else ()
+    empty = CPUSet.of(node["node"] for node in nodes if not node["cpus"] and not node["hasMemory"])
     rows = []
     for node in (each for each in nodes if each["node"] not in empty):
         free = {table["type"]: _format_free_memory(table) for table in node["memory"] if table["allocatable"]}
@@ -356,7 +351,7 @@ def format_pod_table(
     rows += [
         {
             "POD": _format_namespaced_name(pod),
-            "QOS": pod.get("qos", ""),
+            "QOS": pod["qos"],
             "STATUS": Cell("rejected", Tone.BAD),
             "UID": pod["uid"],
         }
@@ -410,7 +405,7 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
             yield f"{name} is split in a memory group: {split}"
         if lowered := get_note(pod, "loweredQuotas"):
             yield f"{name} has lowered CPU quotas, to share the pod's limit: {lowered}"
-        if reservation := pod.get("reservation"):
+        if reservation := pod["reservation"]:
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
             from agent.policy.differences import SHORTAGE_REASONS  # slow, and rarely needed
@@ -429,7 +424,7 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
     listed = _list_pod_names(status)
     evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
     for index, each in enumerate(evictions):
-        if index < len(evictions) - _MAX_EVICTIONS and not each.get("units"):
+        if index < len(evictions) - _MAX_EVICTIONS and not each["units"]:
             continue
         verb = {"stopping": "is being evicted", "waiting": "evicted"}.get(each["phase"], "was evicted")
         tone = Tone.PLAIN if each["phase"] == "finished" else Tone.WARNING
@@ -449,7 +444,7 @@ def _list_shared_pool_reasons(pod: PodEntry, *, per_container: bool) -> list[str
         return []
     # a container in a pod shared pool is pinned, and its row says so
     unpinned = [container for container in pod["containers"] if container["isolation"] != Isolation.POD]
-    reasons = [each.get("whyShared", "") for each in unpinned] if per_container else [get_note(pod, "whyShared")]
+    reasons = [each["whyShared"] for each in unpinned] if per_container else [get_note(pod, "whyShared")]
     warnings = [get_note(pod, mark) for mark in POD_MARKS]
     return [each for each in dict.fromkeys(reasons) if each and each not in warnings]
 
@@ -480,9 +475,9 @@ def _build_pod_table_rows(
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
     marked = next((word for mark, word in POD_MARKS.items() if get_note(pod, mark) and mark not in _KERNEL_MARKS), "")
     marked = get_idle_state(pod) or marked
-    since = pod.get("admittedSeconds")
+    since = pod["admittedSeconds"]
     for part in _list_pod_and_container_allocations(pod):
-        cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
+        cpus, outcome = CPUSet.parse(part["cpus"]), part["enforcement"]
         kind = Isolation(part["isolation"]).words if part["isolation"] else "pod-level"
         nodes = [node for node, own in cpus_by_numa_node.items() if own & cpus]
         is_shared = part["isolation"] == Isolation.HOST

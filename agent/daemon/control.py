@@ -54,6 +54,7 @@ from agent.serve.node_view import NodeView
 
 REFRESH = "refresh"
 _MIN_EXEC_BYTES = 64 << 10  # a new program needs more for its page tables and its stack
+_MATCH_VERSIONS = "use the same pinfold version for the agent and the command"
 _log = logging.getLogger("pinfold")
 
 
@@ -149,9 +150,7 @@ class ControlMethods:
             case _ if method == FINISHED:
                 self._finish_exec(ExecFinished.decode(params))
                 return {}
-        raise BadInputError(
-            f"unknown method {method[:40]!r}", hint="use the same pinfold version for the agent and the command"
-        )
+        raise BadInputError(f"unknown method {method[:40]!r}", hint=_MATCH_VERSIONS)
 
     def _reload_config(self) -> None:
         self.desired.reload()
@@ -226,17 +225,17 @@ class ControlMethods:
     # --- pin ---
 
     def _describe_slice(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the slice of a pin, and what `pinfold pin` needs for its checks."""
+        """Return the slice of a pin, and what `pinfold pin` needs for its checks. `uid` may be empty."""
+        if not isinstance(uid := params.get("uid"), str):
+            raise ControlRequestError("pin-slice requires uid", hint=_MATCH_VERSIONS)
         return {
-            "slice": require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name,
-            "abandoned": list(self._find_abandoned_pins()) if "uid" in params else [],
+            "slice": require_workload_slices(self.enforcement).slice_path(uid).name,
+            "abandoned": list(self._find_abandoned_pins()) if uid else [],
             "queueLabel": self.state_manager.rules.options.queue_label,
             "hasAccountant": self.state_manager.rules.options.has_accountant,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
             "isolatedCpus": str(self.host.isolated_cpus) if self.host is not None else "",
-            "hold": str(inhibitor_path(self.state_manager.directory, str(params.get("uid", "")))),
-            "preparesMemory": True,  # the method `pin-memory` exists
-            "predictsNodes": True,  # the method `pin-nodes` exists
+            "hold": str(inhibitor_path(self.state_manager.directory, uid)),
         }
 
     def _prepare_memory_limit(self, params: Mapping[str, Any]) -> bool:
@@ -426,8 +425,8 @@ def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, is_r
 
 
 def _parse_given_resources(method: str, params: Mapping[str, Any]) -> Sequence[str]:
-    """Return the resources that `pinfold pin` was given. Older commands do not send them. Raises ControlRequestError."""
-    given = params.get("given", [])
+    """Return the resources that `pinfold pin` was given. Raises ControlRequestError."""
+    given = params.get("given")
     if not isinstance(given, list):
         raise ControlRequestError(f"{method} requires given to be a list of resources, not {repr(given)[:40]}")
     return given

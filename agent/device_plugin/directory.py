@@ -5,7 +5,6 @@
     pinfold/ID.sock       the server of each plugin process; there are two during a rollout
     pinfold/tokens        the fallback for the agent's last list, as a ListAndWatchResponse
     pinfold-ID.sock       a hard link to the socket that is registered
-    pinfold.sock          the socket of an agent up to 0.4.0
 
 A kubelet that starts deletes all sockets, except those in subdirectories.
 """
@@ -44,10 +43,6 @@ class PluginDirectory:
         return self.subdirectory / "agent.sock"
 
     @property
-    def earlier_agent_socket(self) -> Path:
-        return self.path / "pinfold.sock"
-
-    @property
     def saved_tokens(self) -> Path:
         return self.subdirectory / "tokens"
 
@@ -60,8 +55,8 @@ class PluginDirectory:
         return sorted(self.subdirectory.glob("[0-9a-f]" * 6 + ".sock"))
 
     def find_agent_socket(self) -> Path | None:
-        """Return the socket on which an agent of any release listens."""
-        return next(filter(is_listening, (self.agent_socket, self.earlier_agent_socket)), None)
+        """Return the socket of the agent, if it listens."""
+        return self.agent_socket if is_listening(self.agent_socket) else None
 
     def link_endpoint(self, target: Path) -> str:
         """Give a socket a new name to register, and remove the earlier names. Connections through those stay open.
@@ -90,7 +85,7 @@ class PluginDirectory:
 
     def list_own_paths(self) -> list[Path]:
         """Return the files and the directory that an uninstall must delete."""
-        paths = (*self._list_endpoints(), self.earlier_agent_socket, self.subdirectory)
+        paths = (*self._list_endpoints(), self.subdirectory)
         return [path for path in paths if os.path.lexists(path)]
 
     @contextmanager

@@ -75,7 +75,9 @@ class AgentPlugin:
         self._tasks = [asyncio.create_task(self._stay_available()), asyncio.create_task(self._watch_processes())]
 
     async def _begin_stopping(self) -> bool:
-        if self._server.devices is not None:  # for the kubelet, or for a process of 0.5.0, which repeats the last list
+        if (
+            self._server.devices is not None
+        ):  # without a plugin process, the kubelet has this list until the agent is gone
             self._server.publish(build_fallback(self._server.devices, self._server.kubelet_policy))
         self._server.begin_stopping()
         return self._server.is_needed

@@ -90,8 +90,6 @@ class PluginProcess:
     async def _stay_registered(self) -> None:
         server = self._server
         while not await self._try_to_leave():
-            if is_listening(self._directory.earlier_agent_socket):  # it registers whenever it starts
-                self._has_replaced_agent = False
             if server.is_registered and self._has_replaced_agent:
                 self._set_problem("")
                 await server.wait_for_change(RETRY_SECONDS if self._stop_deadline is None else _PEER_POLL_SECONDS)
@@ -111,17 +109,13 @@ class PluginProcess:
         self._has_replaced_agent = True
 
     async def _release_agent(self) -> None:
-        """Return once the agent has no stream to the kubelet. An agent up to 0.4.0 keeps its stream until it exits."""
-        while (socket := self._directory.find_agent_socket()) is not None and self._can_wait_for_agent():
+        """Return once the agent has no stream to the kubelet, or this process must stop."""
+        while (socket := self._directory.find_agent_socket()) is not None:
+            if self._stop_deadline is not None and time.monotonic() >= self._stop_deadline:
+                return
             if await call_peer(socket, "Release") is grpc.StatusCode.OK or not self._server.is_registered:
                 return
             await self._server.wait_for_change(RETRY_SECONDS)
-
-    def _can_wait_for_agent(self) -> bool:
-        """In the chart's upgrade from 0.4.0, a terminating process must bridge the time until the next one has started."""
-        if self._stop_deadline is None:
-            return True
-        return time.monotonic() < self._stop_deadline and not self._list_other_processes()
 
     async def _wait_for_kubelet(self) -> None:
         """Wait before the next registration, but not once a kubelet has started."""
@@ -160,9 +154,7 @@ class PluginProcess:
         async def end_own_streams() -> None:
             self._server.end_kubelet_streams()
 
-        status = await call_peer(socket, "Accept")
-        is_earlier_agent = status is grpc.StatusCode.UNIMPLEMENTED and socket == self._directory.earlier_agent_socket
-        if status is not grpc.StatusCode.OK and not is_earlier_agent:
+        if await call_peer(socket, "Accept") is not grpc.StatusCode.OK:
             return False
         try:
             await switch(self._directory, socket, end_own_streams)

@@ -1,13 +1,13 @@
 """The gRPC server of the agent and of the plugin process: the kubelet's DevicePlugin service, and the calls between the two.
 
 Those calls are a contract between releases, because a rollout replaces the agent and the process at different times. Their
-messages are plain bytes. An agent up to 0.4.0 has none of them, and ignores the metadata.
+messages are plain bytes.
 
     ListAndWatch    with the metadata FOLLOWER, whose value is the caller's pod UID: the caller is no kubelet
     Report          the process tells the agent why it is not registered, or nothing if it is
     Release         the caller has replaced this server, which ends its streams to the kubelet
     Accept          the caller is about to register this server; fails if it has no list, or is stopping
-    Probe           from 0.6.0: returns the kubelet's topology policy; fails while the agent's reconcile loop is stalled
+    Probe           returns the kubelet's topology policy; fails while the agent's reconcile loop is stalled
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def attach_measurements_to_pods(status: Status) -> Status:
     For each pod, the pod-level measurement precedes those of its containers.
     """
     by_pod: dict[str, dict[str, InterferenceEntry]] = {}
-    for each in status.get("interference", ()):  # absent in the status of older agents
+    for each in status["interference"]:
         by_pod.setdefault(each["uid"], {})[each["container"]] = each
     return {**status, "pods": [{**pod, "readings": by_pod.get(pod["uid"], {})} for pod in status["pods"]]}
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from agent.errors import AgentError
-from agent.fleet.status import SCHEMA, parse_annotation
+from agent.fleet.status import parse_annotation
 from agent.formats.parsing.fields import Field, FieldError, integer, mapping, numbered
 from agent.formats.parsing.json_text import JSONText, compact, encode_object
 from agent.formats.stored.decision_record import (
@@ -21,7 +21,6 @@ from agent.formats.stored.decision_record import (
     decode_device_nodes,
     encode_config,
     encode_cpu_counts,
-    encode_device_nodes,
 )
 from agent.formats.stored.state import decode_grants, decode_set, encode_grants
 from agent.formats.workloads.resource_lists import decode_resources, encode_resources
@@ -38,11 +37,8 @@ from agent.policy.topologymanager.options import TopologyPolicyName
 from agent.replay.node import decode_config
 
 ADMISSION = "pinfold.dev/admission"
-# Adds `devices`. Nodes without devices keep the first schema, which the plugin of 0.2.0 reads.
-DEVICES_SCHEMA = 2
-# Counts the devices of each set of NUMA nodes, and adds `omitted`. Nodes with few devices keep schema 2, which 0.3.0 reads.
-COUNTS_SCHEMA = 3
-MAX_LISTED_DEVICES = 64
+# The annotation outlives its agent, so all schemas are read. Schema 1 has no `devices`, and schema 2 lists each device.
+COUNTS_SCHEMA = 3  # counts the devices of each set of NUMA nodes, and adds `omitted`
 OMITTED_INPUTS = compact({"schema": COUNTS_SCHEMA, "omitted": True})  # replaces inputs that are too large
 _MAX_COUNTED_DEVICES = 1 << 22  # bounds what a damaged annotation can make a reader allocate
 ISOLATED_UID = "isolated"  # the isolated CPUs in use are encoded as the allocation of this pod
@@ -65,11 +61,10 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
     machine, free = inputs.managers.machine, inputs.free
     isolated = inputs.managers.config.isolated_cpus
     taken = {ISOLATED_UID: held} if isolated and (held := free.cpu.held & isolated) else {}
-    counted = sum(map(len, inputs.devices.allocatable.values())) > MAX_LISTED_DEVICES
-    devices = {"devices": _encode_inventory(inputs.devices, counted=counted)} if inputs.devices.allocatable else {}
+    devices = {"devices": _encode_inventory(inputs.devices)} if inputs.devices.allocatable else {}
     return encode_object(
         {
-            "schema": COUNTS_SCHEMA if counted else DEVICES_SCHEMA if devices else SCHEMA,
+            "schema": COUNTS_SCHEMA,
             "topology": JSONText(_encode_topology(machine.topology)),
             "numaMemory": {str(node): dict(amounts) for node, amounts in machine.numa_memory.items()},
             "distances": {str(node): list(row) for node, row in machine.distances.items()},
@@ -123,12 +118,11 @@ def decode_admission_inputs(annotation: str) -> AdmissionInputs:
     )
 
 
-def _encode_inventory(inventory: DeviceInventory, *, counted: bool) -> dict[str, object]:
-    encode = encode_device_counts if counted else encode_device_nodes
+def _encode_inventory(inventory: DeviceInventory) -> dict[str, object]:
     unpinned = {uid: encode_cpu_counts(counts) for uid, counts in inventory.unpinned.items()}
     return {
-        "allocatable": encode(inventory.allocatable),
-        "free": encode(inventory.free),
+        "allocatable": encode_device_counts(inventory.allocatable),
+        "free": encode_device_counts(inventory.free),
         "kubeletPolicy": inventory.kubelet_policy,
         "kubeletScope": inventory.kubelet_scope,
         "cpuTokens": inventory.has_tokens,

@@ -1,6 +1,6 @@
 """The annotation in which an agent publishes what a scheduler needs to predict a release: devices, reservations and waiting pods.
 
-It supplements the allocations annotation, whose schema stays readable for the extender of 0.3.0. A pod that has no device and
+It supplements the allocations annotation, and is omitted first if the annotations are too large. A pod that has no device and
 waits for nothing is usually not listed. The annotation also has what CPU preferences need to know about the machine, and its
 presence shows that the agent supports them.
 """

@@ -189,10 +189,7 @@ def get_admission_inputs(published: PublishedTopology) -> tuple[AdmissionInputs,
             inputs = decode_admission_inputs(published.admission)
         except BadInputError as error:
             raise BadInputError(f"annotation {ADMISSION}: {error}") from error
-        inputs = _with_core_facts(inputs, published.details)
-        return (
-            inputs if inputs.devices.allocatable else replace(inputs, devices=estimate_devices(published.zones))
-        ), ()
+        return _with_core_facts(inputs, published.details), ()
     assert published.policies is not None
     why = f"the agent publishes only resource totals per NUMA node; {ENABLE_STATUS}"
     inputs = estimate_admission_inputs(published.policies, published.zones)

@@ -48,7 +48,7 @@ class Report:
     inputs: AdmissionInputs
     allocations: Mapping[str, Allocation] | None  # by UID; None if the agent publishes only totals
     needs_key: str
-    details: AllocationDetails | None = None  # None from an agent of 0.3.0, or if they are too large
+    details: AllocationDetails | None = None  # None if they are too large, or the agent publishes only totals
 
     def needs_of(self, shape: Shape) -> Needs | None:
         """Return what a shape needs on this node; None if it gets no allocation."""

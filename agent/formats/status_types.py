@@ -1,9 +1,6 @@
 """The keys of the node's status, as `pinfold status -o json` prints it. `results/status.py` builds it.
 
 Each key's annotation has its description, from which docs/reference/schemas.md is generated.
-
-After an upgrade, the earlier agent runs until it is restarted, and lacks the keys that were added since. A command
-therefore reads those with `get`. The status page and the node service run in the agent, and can rely on every required key.
 """
 
 # Without `from __future__ import annotations`, which would hide NotRequired from TypedDict.

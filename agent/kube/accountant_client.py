@@ -217,15 +217,8 @@ class AccountantClient:
         """Send a report, and return the verdicts on its questions; None if the accountant lacks its base. Raises AccessError."""
         base = self._acknowledged
         is_full = base is None or base.pending or report.pending  # the accountant's copy of those differs from ours
-        try:
-            response = post_report(
-                self._server, encode_occupancy(report) if is_full or base is None else encode_changes(base, report)
-            )
-        except StatusError as error:
-            if error.status != HTTPStatus.BAD_REQUEST or not report.pending:
-                raise
-            # an accountant before 0.4.0 accepts only schema 1
-            response = post_report(self._server, encode_occupancy(replace(report, pending={})))
+        text = encode_occupancy(report) if is_full or base is None else encode_changes(base, report)
+        response = post_report(self._server, text)
         self._requested_beat_seconds = min(response.beat_seconds, _LONGEST_BEAT_SECONDS)
         if is_full:
             self._set_priority_classes(response.priority_classes)

@@ -1,6 +1,6 @@
 """Keeps schedulers from sending pods with CPU tokens to a node whose agent stops while it is the device plugin itself.
 
-That happens only without the plugin process, as in a rollback to 0.4.0. The kubelet rejects such pods as soon as the plugin is
+That happens only while no plugin process is running. The kubelet rejects such pods as soon as the plugin is
 gone, but it updates the Node only every ten seconds. So the agent sets the Node's allocatable amount to 0 itself, while the
 kubelet still admits the pods that are on their way. Each update by the kubelet restores the amount, so the plugin stops shortly
 after one of them.

@@ -11,7 +11,6 @@
 | rollback.py | the settings with which the kubelet keeps every pod | an export |
 | controller.py | imports or exports when the kubelet restarts with other policies | `pinfold checkpoint migrate` |
 | unpin.py | removes pinfold's cgroup settings while no agent runs | an export, `release`, `cleanup`, `uninstall` |
-| plugin_bridge.py | waits for the temporary device plugins in an upgrade from 0.4.0 | a hook of the chart |
 
 The conversion of the files is in `agent.formats.stored.kubelet_files.handover`, and the controller's decision in
 `agent.policy.migration`; both are pure. The commands are in `agent.commands`: handover.py, handover_export.py and migrate.py.

@@ -201,7 +201,7 @@ class MigrationController:
     def _stop_agent_and_lock_state(self) -> StateStore:
         """Stop the agent and lock its state directory. The kubelet restarts the agent later."""
         with suppress(AgentNotRunningError, ControlSocketError):  # the agent may exit before it responds
-            ControlClient(Path(self._config.control.socket)).call("stop", {})
+            ControlClient(Path(self._config.control.socket), any_version=True).call("stop", {})
         return lock_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
 
     def _get_node_info(self) -> NodeInfo:

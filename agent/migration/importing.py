@@ -184,7 +184,7 @@ def has_none_policy(file_name: str, data: bytes) -> bool:
 def require_agent_and_kubelet_stopped(config: Config, kubelet: Kubelet) -> None:
     """Raise BadInputError if the agent or the kubelet is running, because either would overwrite the changes."""
     try:
-        ControlClient(Path(config.control.socket)).call("status", {})
+        ControlClient(Path(config.control.socket), any_version=True).call("status", {})
     except AgentNotRunningError:
         pass
     else:

@@ -254,10 +254,6 @@ def check_container_enforcement(status: Status) -> Iterator[CheckResult]:
 
     status: the status of the running agent.
     """
-    if not status.get("enforcement"):
-        text = "cannot check the containers: the running agent is an earlier version"
-        yield CheckResult("containers", Severity.WARNING, text, "restart the agent")
-        return
     found = [CheckResult("containers", Severity.WARNING, status["notEnforced"])] if status["notEnforced"] else []
     found += _list_marked_pods(status, "notApplied", "containers", Severity.FAILURE, "enforcement")
     found += _list_marked_pods(status, "unverified", "containers", Severity.WARNING, "enforcement")

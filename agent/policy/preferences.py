@@ -22,9 +22,7 @@ from agent.policy.pods.cpu_preferences import (
     NEAR,
     NO_PREFERENCES,
     NUMA_NODE,
-    ONE_NUMA_NODE,
     CPUPreferences,
-    InvalidPreferenceError,
     granted_preferences,
     has_other_request,
     requested_preferences,
@@ -73,8 +71,6 @@ def check_source(managers: Managers, pod: Pod, *, is_standalone: bool) -> None:
     if CPU_PREFERENCES not in pod.annotations or not (is_standalone or count_exclusive_cpus(managers, pod)):
         return
     wanted = requested_preferences(pod)
-    if wanted.one_numa_node and not managers.config.divides_cpus:  # both came with the same release
-        raise InvalidPreferenceError(f"the node's agent does not support {ONE_NUMA_NODE}; upgrade it")
     if not is_standalone:
         check_kubelet_preferences(wanted)
     if wanted and not count_exclusive_cpus(managers, pod):
@@ -100,7 +96,7 @@ def find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> li
     if not machine.is_described:
         raise UnavailablePreferenceError(
             "the node's report does not support CPU preferences",
-            hint="upgrade the agent, and let it publish its status",
+            hint="let the agent publish its status",
         )
     if wanted.device and wanted.numa_node is None:
         # The states and decision logs of 0.4.0 have the error in place of the node.

@@ -2,7 +2,8 @@
 
 Each request and each response is one line of JSON: {"method": "status", "params": {}} -> {"result": {...}}, or
 {"error": {"kind", "message", "hint", "exit_status"}}. A request with "startWithinSeconds" is cancelled if it has not begun by
-then. The caller provides the function that handles the requests. The client is `agent.serve.control_client`.
+then. Each response also has the agent's "version". The caller provides the function that handles the requests. The client is
+`agent.serve.control_client`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeAlias
 
+from agent import __version__
 from agent.errors import AgentError, BadInputError
 from agent.formats.parsing.documents import MAX_BYTES as MAX_MANIFEST_BYTES
 from agent.serve.sockets import SocketAccess, SocketFile
@@ -244,4 +246,4 @@ def _error_response(error: AgentError) -> Mapping[str, Any]:
 
 
 def _encode_line(response: Mapping[str, Any]) -> bytes:
-    return json.dumps(response, separators=(",", ":")).encode() + b"\n"
+    return json.dumps({**response, "version": __version__}, separators=(",", ":")).encode() + b"\n"

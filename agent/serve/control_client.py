@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, cast
 
+from agent import __version__
 from agent.errors import AgentError
 from agent.process.own_pod import SEE_AGENT_LOG, TRY_WITHOUT_ROOT, hint_for_deployment
 
@@ -34,6 +35,19 @@ class AgentNotRunningError(AgentError):
 
 class ControlSocketError(AgentError):
     """The connection to the control socket failed, or the response is invalid."""
+
+
+class AgentVersionError(AgentError):
+    """The running agent has another version than this command, as between an upgrade and the agent's restart."""
+
+    def __init__(self, version: object) -> None:
+        running = "an earlier version" if version is None else f"version {version}"
+        hint = hint_for_deployment(
+            on_host="restart the agent (`systemctl restart pinfold`), or run the pinfold command that was installed with it; "
+            "for a DaemonSet, that command is in the agent's pod",
+            in_pod="run this command in the pod of the running agent, or delete that pod to restart the agent",
+        )
+        super().__init__(f"the running agent is {running}, but this command is version {__version__}", hint=hint)
 
 
 class PinRejectedError(AgentError):
@@ -61,9 +75,21 @@ class ControlClient:
 
     timeout_seconds: the timeout of each socket operation.
     option: the option with which the calling command selects an agent, for hints.
+    any_version: accept an agent of another version. That is for the requests that start workloads or end the pinning, which
+        must work in the middle of an upgrade. Their format must not change.
+
+    The agent's version arrives with its response, so a command must send a query before a request that changes something.
     """
 
-    def __init__(self, path: Path = CONTROL_SOCKET, *, timeout_seconds: float = 30.0, option: str = "--socket") -> None:
+    def __init__(
+        self,
+        path: Path = CONTROL_SOCKET,
+        *,
+        timeout_seconds: float = 30.0,
+        option: str = "--socket",
+        any_version: bool = False,
+    ) -> None:
+        self._any_version = any_version
         self._option = option
         self._path = path
         self._timeout_seconds = timeout_seconds
@@ -73,7 +99,7 @@ class ControlClient:
 
         extra_seconds: how much longer than usual the agent may work on the request.
 
-        Raises RemoteError if the agent returns an error, AgentNotRunningError, or ControlSocketError.
+        Raises RemoteError if the agent returns an error, AgentNotRunningError, AgentVersionError or ControlSocketError.
         """
         fields = {"method": method, "params": params, "startWithinSeconds": self._timeout_seconds * _START_SHARE}
         request = json.dumps(fields, separators=(",", ":")).encode() + b"\n"
@@ -114,17 +140,22 @@ class ControlClient:
     def _parse_response(self, response: bytes) -> Mapping[str, Any]:
         try:
             decoded = json.loads(response)
-            if "error" not in decoded:
-                result: Mapping[str, Any] = decoded["result"]
-                return result
-            details = decoded["error"]
-            remote = RemoteError(
-                str(details["kind"]), str(details["message"]), str(details["hint"]), int(details["exit_status"])
-            )
+            outcome: Mapping[str, Any] | RemoteError
+            if "error" in decoded:
+                details = decoded["error"]
+                outcome = RemoteError(
+                    str(details["kind"]), str(details["message"]), str(details["hint"]), int(details["exit_status"])
+                )
+            else:
+                outcome = decoded["result"]
         except (ValueError, KeyError, TypeError) as error:
             hint = "the agent exited during the request, or another program is listening on that socket"
             raise ControlSocketError(f"{self._path}: truncated or invalid response", hint=hint) from error
-        raise remote
+        if decoded.get("version") != __version__ and not self._any_version:
+            raise AgentVersionError(decoded.get("version"))
+        if isinstance(outcome, RemoteError):
+            raise outcome
+        return outcome
 
 
 PREPARE = "exec-prepare"

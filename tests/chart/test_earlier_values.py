@@ -48,6 +48,9 @@ def test_every_release_with_a_chart_has_stored_values():
 @pytest.mark.parametrize(("version", "values"), USER_VALUES)
 def test_values_of_a_release_give_a_valid_configuration(tmp_path, version, values, flag):
     done = template(with_defaults_of(version, tmp_path) if flag == "reuse-values" else CHART, values)
+    if (version, flag) == ("0.2.0", "reuse-values"):  # its defaults lack two sections
+        assert "use --reset-then-reuse-values instead" in done.stderr
+        return
     assert done.returncode == 0, done.stderr
     objects = objects_by_name(done.stdout)
     objects.pop("ConfigMap/pinfold-scheduler", None)  # kube-scheduler's own
@@ -67,7 +70,7 @@ def test_values_of_a_release_give_a_valid_configuration(tmp_path, version, value
         assert (result.exception, result.return_value) == (None, 0), result.output
 
 
-@pytest.mark.parametrize("version", STORED)
+@pytest.mark.parametrize("version", list(STORED)[1:])
 def test_reused_defaults_give_the_agent_no_requests(tmp_path, version):
     objects = objects_by_name(template(with_defaults_of(version, tmp_path), {}).stdout)
     (container,) = objects["DaemonSet/pinfold"]["spec"]["template"]["spec"]["containers"]

@@ -148,7 +148,7 @@ def test_cleanup_removes_only_its_own_files_from_the_device_plugin_directory(cle
     plugins = tmp_path / "var/lib/kubelet/device-plugins"
     (plugins / "pinfold").mkdir(parents=True)
     others = {"kubelet.sock", "kubelet_internal_checkpoint", "pinfold-of-mine.sock"}
-    for name in (*others, "pinfold/tokens", "pinfold-0a1b2c.sock", "pinfold.sock"):
+    for name in (*others, "pinfold/tokens", "pinfold-0a1b2c.sock"):
         (plugins / name).touch()
     assert cleanup({DAEMONSETS: [], PODS: []}, "node", "--set", f"node.root={tmp_path}")[0] == 0
     assert {path.name for path in plugins.iterdir()} == others

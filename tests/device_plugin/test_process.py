@@ -8,8 +8,6 @@ import random
 import signal
 import subprocess
 import sys
-import threading
-from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
@@ -24,7 +22,6 @@ from agent.proto import deviceplugin_v1beta1_pb2 as api
 from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
 from tests.device_plugin.node import plugin_node, tokens
 from tests.support.forked import PINFOLD, run_pinfold
-from tests.support.grpc_servers import fake_grpc_server
 from tests.support.waiting import wait_for_value, wait_until
 
 KUBELETS = pytest.mark.parametrize("tracks_sockets", [False, True], ids=["up to 1.35", "from 1.36"])
@@ -131,77 +128,6 @@ def register(directory, endpoint):
     with grpc.insecure_channel(f"unix:{directory}/kubelet.sock") as channel:
         request = api.RegisterRequest(version="v1beta1", endpoint=endpoint, resource_name=CPU_TOKENS)
         rpc.RegistrationStub(channel).Register(request)
-
-
-class EarlierAgent(rpc.DevicePluginServicer):
-    """The plugin of 0.4.0. It registers when it starts, and knows no other process."""
-
-    def __init__(self, free):
-        devices = [
-            api.Device(ID=f"0-{index}", health="Healthy", topology={"nodes": [{"ID": 0}]}) for index in range(free)
-        ]
-        self._list = api.ListAndWatchResponse(devices=devices)
-
-    def GetDevicePluginOptions(self, request, context):  # noqa: N802
-        return api.DevicePluginOptions()
-
-    def Allocate(self, request, context):  # noqa: N802
-        return api.AllocateResponse(container_responses=[{}])
-
-    def ListAndWatch(self, request, context):  # noqa: N802
-        ended = threading.Event()
-        yield self._list
-        if context.add_callback(ended.set):
-            ended.wait()
-
-    @contextmanager
-    def running(self, directory):
-        server = fake_grpc_server(8)
-        rpc.add_DevicePluginServicer_to_server(self, server)
-        server.add_insecure_port(f"unix:{directory}/earlier.sock")
-        server.start()
-        try:
-            # A process that sees the socket before the registration cannot protect the kubelet from that agent's exit.
-            register(directory, "earlier.sock")
-            (directory / "pinfold.sock").hardlink_to(directory / "earlier.sock")
-            yield
-        finally:
-            (directory / "pinfold.sock").unlink(missing_ok=True)
-            server.stop(None).wait()
-
-
-@pytest.mark.long
-@KUBELETS
-def test_upgrade_from_0_4_0_and_rollback_cause_no_outage(tmp_path, tracks_sockets):
-    with plugin_node(tmp_path, tracks_sockets=tracks_sockets) as node, node.kubelet.running():
-        with EarlierAgent(40).running(node.directory.path):
-            wait_for_value(node.kubelet.healthy, {0: 40})
-            process = node.start_process("--stop-timeout=100")
-            wait_until(lambda: node.kubelet.failed_registrations)
-            wait_until(node.directory.saved_tokens.exists)
-        with node.without_outage():
-            node.start_agent()
-            node.update()
-            node.agent.begin_stopping()
-            process.terminate()
-            node.stop_agent()
-        assert node.kubelet.outages == 0
-        with EarlierAgent(50).running(node.directory.path), node.without_outage():
-            assert process.wait(30) == 0
-            wait_for_value(node.kubelet.healthy, {0: 50})
-        wait_for_value(lambda: node.kubelet.outages, 1)
-
-
-@pytest.mark.long
-def test_exit_of_an_earlier_agent_that_has_started_after_the_process_causes_no_outage(node):
-    with node.kubelet.running():
-        start_both(node)
-        node.stop_agent()
-        with node.without_outage():
-            with EarlierAgent(40).running(node.directory.path):
-                wait_until(lambda: node.kubelet.failed_registrations)
-            node.start_agent()
-            node.update()
 
 
 @pytest.mark.long

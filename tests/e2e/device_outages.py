@@ -73,11 +73,8 @@ class JobQueue:
 
 
 @contextmanager
-def undisturbed_jobs(numa: NUMANode, outages: int | None = 0, *, is_node_full: bool = False) -> Iterator[JobQueue]:
-    """Run the queue during the block. Every Job must succeed.
-
-    outages: how often the kubelet must lose its tokens; None if that depends on a race.
-    """
+def undisturbed_jobs(numa: NUMANode, *, is_node_full: bool = False) -> Iterator[JobQueue]:
+    """Run the queue during the block. Every Job must succeed, and the kubelet must never lose its tokens."""
     queue, is_over, before = JobQueue(numa), Event(), count_outages(numa)
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(queue.run, is_over)
@@ -93,7 +90,7 @@ def undisturbed_jobs(numa: NUMANode, outages: int | None = 0, *, is_node_full: b
     counted = count_outages(numa) - before
     print(f"Jobs: {dict(queue.outcomes)}; outages: {counted}")
     assert queue.outcomes.keys() == {"Succeeded"}, queue.outcomes
-    assert outages in (None, counted)
+    assert counted == 0
 
 
 def count_outages(numa: NUMANode) -> int:
@@ -229,13 +226,12 @@ def freeze_agent(numa: NUMANode) -> None:
 
 
 def upgrade_from(numa: NUMANode, chart: Path) -> None:
-    """Install an earlier release whose agent is the plugin. Then upgrade under a queue of Jobs."""
+    """Install an earlier release. Then upgrade under a queue of Jobs."""
     cluster, flags = numa.cluster, ("--reset-then-reuse-values", "--force-conflicts")
     cluster.helm("upgrade", "pinfold", chart, *flags)
-    numa.wait_for_agent()
-    wait_for_value(lambda: list_plugin_pids(numa), [], **POLLING)
+    wait_for_rollout(numa, PLUGIN_DAEMONSET)
     wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
-    with undisturbed_jobs(numa, outages=None) as queue:  # an agent that has taken over withdraws the tokens
+    with undisturbed_jobs(numa) as queue:
         cluster.helm("upgrade", "pinfold", CHART, *flags)
         wait_for_rollout(numa, PLUGIN_DAEMONSET)
         numa.wait_for_agent()

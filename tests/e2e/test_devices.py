@@ -30,6 +30,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_device_plugin
 from tests.e2e.releases import import_release
 from tests.e2e.workloads import assert_pinned, container, pod
+from tests.release.earlier import PREVIOUS
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 from tests.twin.compare import unexplained
@@ -343,13 +344,15 @@ class TestWithThePlugin:
         device_outages.freeze_agent(numa)
 
     @pytest.mark.exhaustive("device-upgrade")
-    def test_no_job_fails_in_an_upgrade_from_0_4_0(self, cluster, numa):
-        # An agent of 0.4.0 without cgroups would withhold the tokens of the previous test's pods for 20 s.
+    def test_no_job_fails_in_an_upgrade_from_the_previous_release(self, cluster, numa):
+        # An agent without cgroups would withhold the tokens of the previous test's pods for 20 s.
         wait_for_value(numa.free_cpus, [14, 16], **POLLING)
-        device_outages.upgrade_from(numa, import_release(cluster, "0.4.0", "charts") / "charts/pinfold")
+        device_outages.upgrade_from(numa, import_release(cluster, PREVIOUS, "charts") / "charts/pinfold")
 
     @pytest.mark.exhaustive("device-upgrade")
-    def test_pods_of_0_3_0_survive_an_upgrade_and_restart_long_after_the_plugin_is_off(self, cluster, numa):
+    def test_pods_of_the_previous_release_survive_an_upgrade_and_restart_long_after_the_plugin_is_off(
+        self, cluster, numa
+    ):
         def change_release(chart, *flags):
             cluster.helm("upgrade", "pinfold", chart, "--reset-then-reuse-values", "--force-conflicts", *flags)
             numa.wait_for_agent()
@@ -358,12 +361,12 @@ class TestWithThePlugin:
             pods = numa.agent_pods()
             return {name: (cluster.pid(name), pods[name]["containers"][0]["cpus"]) for name in ("shrunk", "late")}
 
-        change_release(import_release(cluster, "0.3.0", "charts") / "charts/pinfold")
-        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
+        change_release(import_release(cluster, PREVIOUS, "charts") / "charts/pinfold")
+        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 128, **POLLING)
         cluster.start(numa.pod("shrunk", 12, {GPU: 1}, runs=True))
         Driver(numa).resize("shrunk", "4")
         wait_for_value(numa.free_tokens, [10, 16], **POLLING)
-        cluster.start(numa.pod("late", 10, {GPU: 1}, runs=True))  # its IDs exceed the size of the NUMA node
+        cluster.start(numa.pod("late", 10, {GPU: 1}, runs=True))
         before = observe()
 
         change_release(CHART)

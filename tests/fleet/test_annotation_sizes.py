@@ -48,9 +48,6 @@ def test_57000_devices_are_published_as_counts_and_read_back():
     assert (devices.allocatable, len(devices.free[GPU])) == ({GPU: masks}, 52_000)
 
 
-@pytest.mark.parametrize(("devices", "schema"), [(64, 2), (65, 3)])
-def test_node_with_few_devices_keeps_the_schema_that_0_3_0_reads(devices, schema):
-    assert json.loads(annotations(worker_with({GPU: (1,) * devices}))[ADMISSION])["schema"] == schema
 
 
 @pytest.mark.parametrize("counts", [{"0": 10**12}, {"0": -1}, {"x": 1}, {"5000": 1}, {"0": "1"}, [[0]]])

@@ -213,18 +213,8 @@ def test_replicas_use_up_the_devices():
     assert evaluate_workload_fit(deployment, nodes).placed == 2
 
 
-def test_devices_of_an_agent_of_0_2_0_are_read_from_its_zones():
-    worker = gpu_worker([(1, 1, 0), (1, 1, 1)])
-    topology = worker.topology()
-    inputs = json.loads(topology["metadata"]["annotations"][ADMISSION])
-    assert inputs["schema"] == 2
-    del inputs["devices"]
-    topology["metadata"]["annotations"][ADMISSION] = json.dumps(inputs | {"schema": 1})
-    agent = worker.node_view(topology)
-    assert fit(worker, 4, {GPU: "4"}, agent=agent).fits == "No"
-    assert str(fit(worker, 2, {}, agent=agent).numa_nodes) == "0"
 
 
-def test_node_without_devices_publishes_the_schema_that_the_plugin_of_0_2_0_reads():
-    worker = Worker(devices=replace(gpu_worker().devices, allocatable={}))
-    assert json.loads(worker.topology()["metadata"]["annotations"][ADMISSION])["schema"] == 1
+def test_nodes_with_and_without_devices_publish_the_same_schema():
+    for worker in (gpu_worker(), Worker(devices=replace(gpu_worker().devices, allocatable={}))):
+        assert json.loads(worker.topology()["metadata"]["annotations"][ADMISSION])["schema"] == 3

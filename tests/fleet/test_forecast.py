@@ -184,7 +184,7 @@ def busy_node():
     return node.run(job("waits", 3, 1, labels={"secret": "label"}))
 
 
-def test_details_leave_the_allocations_readable_for_0_3_0_and_name_no_pod():
+def test_details_supplement_the_allocations_and_name_no_pod():
     annotations = busy_node().publish()["metadata"]["annotations"]
     allocations, details = (json.loads(annotations[key]) for key in (ALLOCATIONS, ALLOCATION_DETAILS))
     assert allocations["schema"] == 1

@@ -130,9 +130,8 @@ def test_reports_are_counted_exactly_once_despite_faults_and_restarts(seed: int)
         wait_until(lambda: accountant_matches_report(accountant, node))
 
 
-def test_accountant_of_an_earlier_release_gets_the_report_without_its_pending_pods() -> None:
+def test_pending_pod_that_the_accountant_does_not_answer_is_allowed_unchecked() -> None:
     accountant, node = Accountant(), small_node()
-    accountant.fault = "before 0.4.0"
     node.want(burstable("a", "1"))
     asking = replace(describe_claim(burstable("b", "1"), None, "queue"), queue="prod", awaits_queue=True)
     with running_client(accountant) as (client, errors):

@@ -38,8 +38,6 @@ class Accountant:
             return 503, {"error": "full"}
         if fault == "forget":
             self.stamp, self.pods = None, {}
-        if fault == "before 0.4.0" and json.loads(body)["schema"] != 1:
-            return 400, {"error": "report: schema: 2 is not supported; the supported version is 1"}
         answer = self._take(body)
         self.taken.append(answer)
         return None if fault == "after" else (200, {"taken": answer, **self.more})

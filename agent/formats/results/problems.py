@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-import re
-
 from agent.formats.status_types import PodIdentity, ProblemEntry, ProblemFields, Status
 from agent.model.problems import Problem, ProblemKind
 
-_EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
-    ("a setting is ignored|the configuration files differ", ProblemKind.CONFIGURATION),
-    ("reports are not delivered to", ProblemKind.REPORTS),
-    ("CPU conflict: ", ProblemKind.CPU_CONFLICT),
-    (r".*pinfold\.dev/exclusive-cpus", ProblemKind.CPU_TOKENS),
-)
 _UNDECIDED = ("AwaitingQueue", "Waiting")  # the reasons in `refused` for an edit that only waits
 _GENERAL_REMEDY = "see `pinfold docs messages`"
 
@@ -24,21 +16,12 @@ def encode_problem(message: str) -> ProblemEntry:
     return {"kind": str(problem.kind), "pods": list(problem.pods), "files": list(problem.files), "remedy": remedy}
 
 
-def _decode_earlier_problem(message: str) -> Problem:
-    """Recover the fields of a problem from an agent before 0.4.0, which runs until it is restarted after an upgrade."""
-    kind = next((kind for pattern, kind in _EARLIER_PROBLEMS if re.match(pattern, message)), ProblemKind.OTHER)
-    return Problem(message, kind, re.findall(r" pod (\S+)", message) if kind is ProblemKind.CPU_CONFLICT else ())
-
-
 def decode_problems(status: ProblemFields) -> list[Problem]:
-    """Return the problems in a status of any release."""
-    if not status.get("problemDetails"):
-        return list(map(_decode_earlier_problem, status.get("problems", ())))
+    """Return the problems in a status."""
     problems = []
-    for message, details in zip(status["problems"], status["problemDetails"], strict=False):
-        kind = ProblemKind(details["kind"]) if details["kind"] in tuple(ProblemKind) else ProblemKind.OTHER
-        problem = Problem(message, kind, details.get("pods", ()), files=details.get("files", ()))
-        problem.remedy = details.get("remedy", "")
+    for message, details in zip(status["problems"], status["problemDetails"], strict=True):
+        problem = Problem(message, ProblemKind(details["kind"]), details["pods"], files=details["files"])
+        problem.remedy = details["remedy"]
         problems.append(problem)
     return problems
 

@@ -38,7 +38,7 @@ from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.queue_gate import Answer, QueueVerdict
 
 SCHEMA = 1
-PENDING_SCHEMA = 2  # adds `pending`. Other reports keep schema 1, the only one that accountants before 0.4.0 accept.
+PENDING_SCHEMA = 2  # adds `pending`. A report without waiting pods has schema 1, as the manual promises.
 OBSERVED = "kai.scheduler/numa-placement-observed"  # the annotation whose value `encode_placement` returns
 MEMORY_GROUPS = "kai.scheduler/numa-memory-groups-observed"
 

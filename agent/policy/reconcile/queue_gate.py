@@ -19,7 +19,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 OVER_QUEUE = "OverQueue"  # the reason for a pod or resize that its queue rejects
 AWAITING_QUEUE = "AwaitingQueue"  # the reason for a pod about which a separate accountant has not answered yet
 ROOM_RESERVED = "RoomReserved"  # the reason for a pod that would take the room that is kept for another waiting pod
-MAX_GROUP_NAME = 253  # accountants of earlier versions reject a whole report that has a longer name
+MAX_GROUP_NAME = 253  # the longest name of a Kubernetes object, so no PodGroup has a longer one
 FAIL_OPEN_HINT = "fix the cause, or set queues.failOpen to admit such pods with a warning"
 
 

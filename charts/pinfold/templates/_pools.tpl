@@ -84,8 +84,7 @@ pluginDirectory, mountsHost (whether its pods mount the files of host isolation)
 {{- /* Also mounted without devicePlugin, for the pods that still have CPU tokens. */}}
 {{- $_ := set $pool "pluginDirectory" (($config.devicePlugin).directory | default "/var/lib/kubelet/device-plugins") }}
 {{- /* An agent that has taken over from the plugin's pod withdraws its CPU tokens when it stops, as when the plugin is disabled. */}}
-{{- $_ := set $pool "hadPlugin" (kindIs "map" $installedConfig.devicePlugin) }}
-{{- $_ := set $pool "hasTokens" (or (kindIs "map" $config.devicePlugin) $pool.hadPlugin) }}
+{{- $_ := set $pool "hasTokens" (or (kindIs "map" $config.devicePlugin) (kindIs "map" $installedConfig.devicePlugin)) }}
 {{- /* The kubelet's directory has every pod's volumes. The agent gets its sockets, and the entries that the settings name. */}}
 {{- $kubelet := clean $paths.kubeletRoot }}
 {{- $named := list (list "directory" (printf "%s/pod-resources" $kubelet)) }}

@@ -1,6 +1,11 @@
 {{- /* The process that the kubelet depends on for CPU tokens. It outlives the agent's crashes and rollouts; see `pinfold docs devices`. */}}
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
 {{- if kindIs "map" $pool.config.devicePlugin }}
+{{- $context := deepCopy ($.Values.securityContext | default dict) }}
+{{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
+{{- $_ := set $context "privileged" false }}
+{{- $_ := set $context "allowPrivilegeEscalation" false }}
+{{- $_ := unset $context "appArmorProfile" }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -14,51 +19,40 @@ spec:
   minReadySeconds: {{ $.Values.rollout.minReadySeconds }}
   # The old pod stops only after the new one has started, and then hands over to it.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0, maxSurge: {{ include "pinfold.maxUnavailable" (list $ $pool) }}}}
-  template: {{- include "pinfold.devicePluginPod" (list $ $pool "pinfold-device-plugin") }}
-{{- end }}
-{{- end }}
-
-{{- /* The plugin's pod template, given the root context, a pool and a name. The agent's configuration does not change it. */}}
-{{- define "pinfold.devicePluginPod" }}
-{{- $root := first . }}
-{{- $pool := index . 1 }}
-{{- $context := deepCopy ($root.Values.securityContext | default dict) }}
-{{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
-{{- $_ := set $context "privileged" false }}
-{{- $_ := set $context "allowPrivilegeEscalation" false }}
-{{- $_ := unset $context "appArmorProfile" }}
+  template:
     metadata:
       labels:
-        app.kubernetes.io/name: {{ last . }}
+        app.kubernetes.io/name: pinfold-device-plugin
         pinfold.dev/pool: {{ quote $pool.name }}
-        {{- with $root.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with $.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
         pinfold.dev/tolerate-missing: "true"
-        {{- with $root.Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with $.Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       serviceAccountName: pinfold # for a cluster that allows host paths by account; the pod gets no token
       automountServiceAccountToken: false
-      priorityClassName: {{ quote $root.Values.priorityClassName }}
+      priorityClassName: {{ quote $.Values.priorityClassName }}
       terminationGracePeriodSeconds: 120
       hostNetwork: true # to start before the network plugin; it uses only unix sockets
       shareProcessNamespace: true # the timer that kills a frozen process does not work for process 1
-      {{- include "pinfold.onPoolNodes" (list $root $pool $root.Values.nodeSelector) | trim | nindent 6 }}
+      {{- include "pinfold.onPoolNodes" (list $ $pool $.Values.nodeSelector) | trim | nindent 6 }}
       containers:
         - name: device-plugin
           args:
             - device-plugin
             - {{ printf "--directory=%s" $pool.pluginDirectory | quote }}
-            - --stop-timeout=110 # in a rollback, the successor is an agent that has yet to start
+            - --stop-timeout=110 # the successor may have yet to start
             - --pod-uid=$(POD_UID)
-          {{- include "pinfold.image" $root | nindent 10 }}
+          {{- include "pinfold.image" $ | nindent 10 }}
           env:
             - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             - {name: GRPC_VERBOSITY, value: ERROR}
           securityContext: {{- toYaml $context | nindent 12 }}
-          {{- include "pinfold.leastResources" (list $root $pool.resources $root.Values.priorityClassName) | nindent 10 }}
+          {{- include "pinfold.leastResources" (list $ $pool.resources $.Values.priorityClassName) | nindent 10 }}
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             {{- include "pinfold.hostMount" (list "device-plugins" $pool.pluginDirectory false) | nindent 12 }}
       volumes:
         - {name: device-plugins, hostPath: {path: {{ quote $pool.pluginDirectory }}, type: DirectoryOrCreate}}
+{{- end }}
 {{- end }}

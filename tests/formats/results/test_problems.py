@@ -25,21 +25,3 @@ def test_problems_are_selected_by_kind_and_pod() -> None:
     assert select_problems(status, ProblemKind.CONFIGURATION) == []
 
 
-def test_problems_of_a_0_3_0_agent_are_selected_too() -> None:
-    conflict = (
-        "CPU conflict: cron shares exclusive CPU 2 with pod default/db2 and pod default/web because it has no other CPU"
-    )
-    problems = {
-        ProblemKind.CONFIGURATION: [
-            "a setting is ignored: enforcement.containersOnly",
-            "the configuration files differ from the running configuration: devices (restart the agent)",
-        ],
-        ProblemKind.REPORTS: ["reports are not delivered to reports.http: timed out (check the receiver)"],
-        ProblemKind.CPU_TOKENS: ["pinfold.dev/exclusive-cpus is not advertised"],
-        ProblemKind.CPU_CONFLICT: [conflict],
-        ProblemKind.OTHER: ["NRI: not connected yet"],
-    }
-    status = {"problems": [each for messages in problems.values() for each in messages]}
-    assert {kind: select_problems(status, kind) for kind in problems} == problems
-    for pod, expected in (("default/db2", [conflict]), ("default/web", [conflict]), ("default/db", [])):
-        assert select_problems(status, ProblemKind.CPU_CONFLICT, pod) == expected

@@ -59,7 +59,7 @@ class DeviceInventory:
     kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown
     kubelet_scope: str = ""
     has_tokens: bool = False  # the agent advertises CPU tokens
-    leaves_room: bool = True  # pods without devices avoid the devices' NUMA nodes; False for an agent of 0.2.0
+    leaves_room: bool = True  # pods without devices avoid the devices' NUMA nodes; False for an estimate from totals
     unpinned: UnpinnedCPUs = field(default_factory=dict)
 
     @classmethod

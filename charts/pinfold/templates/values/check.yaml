@@ -3,16 +3,9 @@
   {{- fail "enabled is only a condition for an umbrella chart, and has no effect here; set it in a section, as in accountant.enabled, or see `pinfold docs upgrade` to remove pinfold" }}
 {{- end }}
 {{- $tag := (.Values.image).tag | default "" }}
-{{- if has ($tag | splitList "@" | first | trimPrefix "v") (list "0.1.0" "0.2.0" "0.3.0" "0.4.0" "0.5.0" "0.6.0" "0.7.0" "0.8.0" "0.9.0") }}
+{{- $release := $tag | splitList "@" | first | trimPrefix "v" | regexFind `^0\.[1-9][0-9]?\.0$` }}
+{{- if and $release (semverCompare (printf "<%s" .Chart.AppVersion) $release) }}
   {{- fail (printf "image.tag is %s, an earlier release than this chart, whose pods need pinfold %s. Remove the value, as with --set image.tag=\"\". To run the earlier release, use its own chart" $tag .Chart.AppVersion) }}
-{{- end }}
-{{- /* With --reuse-values, the defaults are those of the installed chart. 0.2.0 lacks two sections, and its requests cause preemption. */}}
-{{- if not (or (hasKey .Values "devicePlugin") (hasKey .Values "scheduler")) }}
-  {{- $_ := set .Values "devicePlugin" dict }}
-  {{- $_ := set .Values "scheduler" dict }}
-  {{- if eq (toJson (.Values.resources).requests) `{"cpu":"500m","memory":"96Mi"}` }}
-    {{- $_ := set .Values.resources "requests" (dict "cpu" "0" "memory" "0") }}
-  {{- end }}
 {{- end }}
 {{- $needed := list
   "image" "config" "config.sources" "config.enforcement" "rollout" "crd" "migration" "devicePlugin" "cleanup" "test"

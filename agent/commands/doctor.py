@@ -411,7 +411,7 @@ def _check_containers(config: Config, status: Status, get_node: _GetNode) -> Ite
     section = config.enforcement
     if not _is_simulated(config):
         yield from doctor_checks.check_container_enforcement(status)
-    if "agent" in status and status["agent"]["observeOnly"]:
+    if status["agent"]["observeOnly"]:
         return  # the allocations in the status are only a preview
     yield from doctor_checks.check_pods(status)
     if config.sources.has_kubelet_source and not status["notEnforced"]:

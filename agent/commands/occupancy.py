@@ -150,7 +150,8 @@ def command(
 
 def _fetch_problems(node: Connection) -> list[Problem]:
     status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
-    return decode_problems(cast("ProblemFields", MessageToDict(status.state.node)))
+    fields = MessageToDict(status.state.node, always_print_fields_with_no_presence=True)
+    return decode_problems(cast("ProblemFields", fields))
 
 
 @dataclass(slots=True)

@@ -220,7 +220,7 @@ def format_node_status(
         f"  CPU policy {policy['cpuManagerPolicy']}, memory policy {policy['memoryManagerPolicy']}, "
         f"topology policy {policy['topologyManagerPolicy']}, generation {status['generation']}"
     )
-    if now is not None and "agent" in status:
+    if now is not None:
         yield _format_agent_summary(status["agent"], now)
     cpus = status["cpus"]
     online, reserved, shared = (

@@ -128,8 +128,8 @@ class AgentFollower:
         try:
             call = channel.unary_unary(f"/{HANDOVER_SERVICE}/Probe", None, bytes.decode)
             policy = await call(b"", timeout=_ANSWER_SECONDS)
-        except grpc.aio.AioRpcError as error:
-            return error.code() is grpc.StatusCode.UNIMPLEMENTED
+        except grpc.aio.AioRpcError:
+            return False
         if policy and policy != self._server.kubelet_policy:
             self._server.kubelet_policy = policy
             self._publish()

@@ -82,9 +82,10 @@ def test_running_agent_is_named_and_one_of_another_version_is_a_warning(agent, m
     with launched(agent):
         assert running in diagnose(agent, "ok")
         assert diagnose(agent, "warning") == []
-        monkeypatch.setattr(doctor_agent, "__version__", "99.0.0")
+        monkeypatch.setattr("agent.serve.control_client.__version__", "99.0.0")
         assert diagnose(agent, "warning") == [
-            f"the running agent is version {__version__}, but this command is version 99.0.0"
+            f"the running agent is version {__version__}, but this command is version 99.0.0",
+            "not checked: the running agent is another version",
         ]
         assert diagnose(agent) == []
 

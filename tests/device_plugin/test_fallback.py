@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import threading
-
 import pytest
 
 from agent.daemon.inbox import Inbox
 from agent.device_plugin.fallback import build_fallback
 from agent.device_plugin.in_agent import AgentPlugin
 from agent.proto import deviceplugin_v1beta1_pb2 as api
-from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
 from tests.device_plugin.node import plugin_node, tokens
-from tests.support.grpc_servers import fake_grpc_server
 from tests.support.waiting import wait_for_value, wait_until
 
 STRICT = "single-numa-node"
@@ -51,35 +47,6 @@ def test_saved_list_of_0_5_0_is_advertised_as_its_fallback(node):
     node.directory.subdirectory.mkdir()
     node.directory.saved_tokens.write_bytes(listed(2, 0).SerializeToString())
     node.start_process()
-    wait_for_value(node.kubelet.healthy, {0: 8, 1: 8})
-
-
-def test_agent_without_the_probe_is_followed_until_it_has_gone(node):
-    has_ended = threading.Event()
-    probes = []
-
-    class EarlierAgent(rpc.DevicePluginServicer):
-        def ListAndWatch(self, request, context):  # noqa: N802
-            yield listed(2, 0)
-            has_ended.wait()
-
-        def service(self, call):
-            if call.method.endswith("/Probe"):
-                probes.append(call)
-
-    node.start_process()
-    wait_until(lambda: node.kubelet.plugin)
-    server = fake_grpc_server(4)
-    rpc.add_DevicePluginServicer_to_server(EarlierAgent(), server)
-    server.add_generic_rpc_handlers([EarlierAgent()])
-    server.add_insecure_port(f"unix:{node.directory.agent_socket}")
-    server.start()
-    try:
-        wait_until(lambda: len(probes) > 1)
-        wait_for_value(node.kubelet.healthy, {0: 2})
-    finally:
-        server.stop(None)
-        has_ended.set()
     wait_for_value(node.kubelet.healthy, {0: 8, 1: 8})
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Event
 
 from tests.e2e.api import API, PODS
-from tests.e2e.cluster import CHART
+from tests.e2e.cluster import AGENT, CHART
 from tests.e2e.device_sequences import Driver
 from tests.e2e.node import POLLING, SCRIPT
 from tests.e2e.numa_node import DAEMONSET, GPU, MACHINE, TOKENS, NUMANode, start_simulated_devices
@@ -225,10 +225,25 @@ def freeze_agent(numa: NUMANode) -> None:
     assert "failed liveness probe" in events
 
 
+def reinstall(numa: NUMANode, chart: Path) -> None:
+    """Replace the release with this chart, which gets the same values, but no state."""
+    cluster = numa.cluster
+    values = cluster.helm("get", "values", "pinfold", "--output=json")
+    cluster.helm("uninstall", "pinfold", "--no-hooks")
+    cluster.wait("delete", "pod", *AGENT)
+    for pid in list_plugin_pids(numa):  # it would wait for a successor
+        numa.node.run("kill", "-KILL", pid, check=False)
+    for node in (cluster, numa.node):
+        node.run("rm", "-rf", "/var/lib/pinfold")
+    numa.node.run("rm", "-rf", "/var/lib/kubelet/device-plugins/pinfold")
+    cluster.helm("install", "pinfold", chart, "--values=-", stdin=values)
+    numa.wait_for_agent()
+
+
 def upgrade_from(numa: NUMANode, chart: Path) -> None:
     """Install an earlier release. Then upgrade under a queue of Jobs."""
     cluster, flags = numa.cluster, ("--reset-then-reuse-values", "--force-conflicts")
-    cluster.helm("upgrade", "pinfold", chart, *flags)
+    reinstall(numa, chart)
     wait_for_rollout(numa, PLUGIN_DAEMONSET)
     wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
     with undisturbed_jobs(numa) as queue:

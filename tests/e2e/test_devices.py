@@ -350,9 +350,7 @@ class TestWithThePlugin:
         device_outages.upgrade_from(numa, import_release(cluster, PREVIOUS, "charts") / "charts/pinfold")
 
     @pytest.mark.exhaustive("device-upgrade")
-    def test_pods_of_the_previous_release_survive_an_upgrade_and_restart_long_after_the_plugin_is_off(
-        self, cluster, numa
-    ):
+    def test_pods_of_0_3_0_survive_an_upgrade_and_restart_long_after_the_plugin_is_off(self, cluster, numa):
         def change_release(chart, *flags):
             cluster.helm("upgrade", "pinfold", chart, "--reset-then-reuse-values", "--force-conflicts", *flags)
             numa.wait_for_agent()
@@ -361,12 +359,12 @@ class TestWithThePlugin:
             pods = numa.agent_pods()
             return {name: (cluster.pid(name), pods[name]["containers"][0]["cpus"]) for name in ("shrunk", "late")}
 
-        change_release(import_release(cluster, PREVIOUS, "charts") / "charts/pinfold")
-        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 128, **POLLING)
+        device_outages.reinstall(numa, import_release(cluster, "0.3.0", "charts") / "charts/pinfold")
+        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
         cluster.start(numa.pod("shrunk", 12, {GPU: 1}, runs=True))
         Driver(numa).resize("shrunk", "4")
         wait_for_value(numa.free_tokens, [10, 16], **POLLING)
-        cluster.start(numa.pod("late", 10, {GPU: 1}, runs=True))
+        cluster.start(numa.pod("late", 10, {GPU: 1}, runs=True))  # its IDs exceed the size of the NUMA node
         before = observe()
 
         change_release(CHART)

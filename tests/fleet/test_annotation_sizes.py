@@ -48,8 +48,6 @@ def test_57000_devices_are_published_as_counts_and_read_back():
     assert (devices.allocatable, len(devices.free[GPU])) == ({GPU: masks}, 52_000)
 
 
-
-
 @pytest.mark.parametrize("counts", [{"0": 10**12}, {"0": -1}, {"x": 1}, {"5000": 1}, {"0": "1"}, [[0]]])
 def test_damaged_counts_are_rejected(counts):
     inputs = json.loads(annotations(worker_with({GPU: (1,) * 100}))[ADMISSION])

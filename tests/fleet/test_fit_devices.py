@@ -213,8 +213,6 @@ def test_replicas_use_up_the_devices():
     assert evaluate_workload_fit(deployment, nodes).placed == 2
 
 
-
-
 def test_nodes_with_and_without_devices_publish_the_same_schema():
     for worker in (gpu_worker(), Worker(devices=replace(gpu_worker().devices, allocatable={}))):
         assert json.loads(worker.topology()["metadata"]["annotations"][ADMISSION])["schema"] == 3

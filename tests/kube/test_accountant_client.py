@@ -138,9 +138,9 @@ def test_pending_pod_that_the_accountant_does_not_answer_is_allowed_unchecked() 
         client.submit(replace(report_of(node), pending={"b": asking}))
         ((_, verdict),) = wait_until(lambda: client.answers).values()
         assert (verdict.allowed, verdict.is_unchecked, errors) == (True, True, [])
-        assert accountant_matches_report(accountant, node)
         client.submit(report_of(node))
         assert client.answers == {}
+        wait_until(lambda: accountant_matches_report(accountant, node))
 
 
 def test_allowed_running_pod_is_not_checked_again_with_each_report() -> None:

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from agent import __version__
 from agent.errors import AgentError, BadInputError
 from agent.serve.control import MAX_CONNECTIONS, MAX_REQUEST_BYTES, ControlServer
 from agent.serve.control_client import (
@@ -113,7 +114,9 @@ def test_internal_error_is_logged_and_returned_without_details(path: Path, caplo
 @pytest.mark.usefixtures("server")
 def test_one_connection_serves_multiple_requests(path: Path) -> None:
     line = b'{"method": "echo", "params": {"n": %d}}\n'
-    assert send_raw_bytes(path, line % 1 + line % 2) == [{"result": {"params": {"n": n}}} for n in (1, 2)]
+    assert send_raw_bytes(path, line % 1 + line % 2) == [
+        {"result": {"params": {"n": n}}, "version": __version__} for n in (1, 2)
+    ]
     assert send_raw_bytes(path, b'{"method": "echo"}\n') == [{"result": {"params": {}}}]
 
 
@@ -168,7 +171,7 @@ def test_resumes_accepting_once_descriptors_are_free(tmp_path: Path) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         waiting.settimeout(30)
         waiting.sendall(b'{"method": "status"}\n')
-        assert json.loads(waiting.recv(999)) == {"result": {"method": "status"}}
+        assert json.loads(waiting.recv(999)) == {"result": {"method": "status"}, "version": __version__}
 
 
 @pytest.mark.usefixtures("server")

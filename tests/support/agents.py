@@ -79,7 +79,8 @@ class Agent:
 
     @property
     def control(self) -> ControlClient:
-        return ControlClient(self.directory / "control.sock", timeout_seconds=PATIENCE_SECONDS)
+        """A client that also accepts the agent of an earlier release."""
+        return ControlClient(self.directory / "control.sock", timeout_seconds=PATIENCE_SECONDS, any_version=True)
 
     def write_config(self) -> Path:
         values: dict[str, Any] = {

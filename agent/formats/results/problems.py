@@ -19,8 +19,10 @@ def encode_problem(message: str) -> ProblemEntry:
 def decode_problems(status: ProblemFields) -> list[Problem]:
     """Return the problems in a status."""
     problems = []
-    for message, details in zip(status["problems"], status["problemDetails"], strict=True):
-        problem = Problem(message, ProblemKind(details["kind"]), details["pods"], files=details["files"])
+    for message, details in zip(status["problems"], status["problemDetails"], strict=False):
+        # The node service is a public API, whose list of kinds can grow.
+        kind = ProblemKind(details["kind"]) if details["kind"] in tuple(ProblemKind) else ProblemKind.OTHER
+        problem = Problem(message, kind, details["pods"], files=details["files"])
         problem.remedy = details["remedy"]
         problems.append(problem)
     return problems

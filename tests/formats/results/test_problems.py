@@ -23,5 +23,3 @@ def test_problems_are_selected_by_kind_and_pod() -> None:
     assert select_problems(status, ProblemKind.CPU_CONFLICT) == ["first (hint)", "second"]
     assert select_problems(status, ProblemKind.CPU_CONFLICT, "default/db") == ["first (hint)"]
     assert select_problems(status, ProblemKind.CONFIGURATION) == []
-
-

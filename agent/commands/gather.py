@@ -153,8 +153,7 @@ class _BundleCollector:
         return data if self.redaction is None else encode(self.redaction.state(decode(data)))
 
     def _fetch_agent_status(self, socket: Path) -> Any:
-        # The redaction knows only the fields of this version.
-        status = ControlClient(socket, any_version=self.redaction is None).call("status", {})
+        status = ControlClient(socket, any_version=True).call("status", {})
         return status if self.redaction is None else self.redaction.status(status)
 
     def _read_decision_logs(self) -> bytes:

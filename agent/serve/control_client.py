@@ -75,8 +75,8 @@ class ControlClient:
 
     timeout_seconds: the timeout of each socket operation.
     option: the option with which the calling command selects an agent, for hints.
-    any_version: accept an agent of another version. That is for the requests that start workloads or end the pinning, which
-        must work in the middle of an upgrade. Their format must not change.
+    any_version: accept an agent of another version. That is for the requests that start workloads, end the pinning or collect
+        evidence, which must work in the middle of an upgrade. Their format must not change.
 
     The agent's version arrives with its response, so a command must send a query before a request that changes something.
     """
@@ -140,22 +140,22 @@ class ControlClient:
     def _parse_response(self, response: bytes) -> Mapping[str, Any]:
         try:
             decoded = json.loads(response)
-            outcome: Mapping[str, Any] | RemoteError
+            remote: RemoteError | None = None
             if "error" in decoded:
                 details = decoded["error"]
-                outcome = RemoteError(
+                remote = RemoteError(
                     str(details["kind"]), str(details["message"]), str(details["hint"]), int(details["exit_status"])
                 )
             else:
-                outcome = decoded["result"]
+                result: Mapping[str, Any] = decoded["result"]
         except (ValueError, KeyError, TypeError) as error:
             hint = "the agent exited during the request, or another program is listening on that socket"
             raise ControlSocketError(f"{self._path}: truncated or invalid response", hint=hint) from error
         if decoded.get("version") != __version__ and not self._any_version:
             raise AgentVersionError(decoded.get("version"))
-        if isinstance(outcome, RemoteError):
-            raise outcome
-        return outcome
+        if remote is not None:
+            raise remote
+        return result
 
 
 PREPARE = "exec-prepare"

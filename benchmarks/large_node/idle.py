@@ -111,7 +111,7 @@ def _get(url: str) -> None:
 
 
 def _check_status(pods: Sequence[Pod]) -> None:
-    status = ControlClient(CONTROL_SOCKET, timeout_seconds=TIMEOUT_SECONDS).fetch_status()
+    status = ControlClient(CONTROL_SOCKET, timeout_seconds=TIMEOUT_SECONDS, any_version=True).fetch_status()
     if not status["ready"] or len(status["pods"]) != len(pods):
         raise WrongResultError(f"the agent is not ready with {len(pods)} pods: {status['problems']}")
     containers = sum(len(_list_running(pod)) for pod in pods)

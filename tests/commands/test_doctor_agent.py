@@ -324,6 +324,7 @@ def test_disturbed_pod_is_listed(level, count):
         "pods": [{"uid": "1", "namespace": "default", "name": "db"}],
         "refused": [],
         "problems": [],
+        "problemDetails": [],
         "interference": [{"uid": "1", "container": "main", "level": level}],
     }
     assert [finding.text.partition(":")[0] for finding in check_pods(status)] == ["default/db disturbed"] * count

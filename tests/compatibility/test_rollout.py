@@ -24,6 +24,7 @@ pytestmark = pytest.mark.real  # for the git history
 # These two programs run in the previous release's tree. The pod has CPUs 4-7, which leaves CPUs 1-3.
 PUBLISH = """
 import json, sys
+sys.dont_write_bytecode = False
 from agent.formats.served.occupancy import encode_occupancy
 from agent.model.podresources import NodeDevices
 from tests.fleet.agents import Worker, small
@@ -31,7 +32,7 @@ from tests.support.nodes import named
 from tests.support.pods import guaranteed
 
 gpus = {"example.com/gpu": (1,) * int(sys.argv[1])} if int(sys.argv[1]) else {}
-worker = Worker(small(), named("db", guaranteed("4")), devices=NodeDevices({}, gpus, True))
+worker = Worker(small(), named("db", guaranteed("4")), in_pod=False, devices=NodeDevices({}, gpus, True))
 print(json.dumps({"topology": worker.topology(), "pod": worker.pod("db"), "report": encode_occupancy(worker.reports[-1])}))
 """
 SERVE_TOKENS = """
@@ -52,7 +53,7 @@ with ServingLoop() as loop:
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory):
-    return extract_release(PREVIOUS, tmp_path_factory.mktemp("source"))
+    return extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent", "pinfold", "tests", "fixtures")
 
 
 @pytest.fixture(scope="module", params=[0, 2, 70], ids="{} GPUs".format)
@@ -74,7 +75,7 @@ def test_extender_places_pods_exactly(published):
 
 
 def test_kubectl_plugin_shows_the_pod_and_predicts_the_next_one(published, gpus):
-    node = node_view(published["topology"], [agent_pod()])
+    node = node_view(published["topology"], [])
     row = dict(build_pod_output(decode_fleet_pod(published["pod"], lambda _: node), with_namespace=False).cells)
     assert (row["STATUS"], row["CPUS"]) == ("Pinned", "4-7")
     assert str(fit(Worker(), 3, {GPU: "2"} if gpus else {}, agent=node).cpus) == "1-3"

@@ -23,7 +23,8 @@ RESTART = "restart the agent (`systemctl restart pinfold`)"
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
     """The environment in which `python -P` runs the previous release."""
-    return {"PYTHONPATH": str(extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent", "pinfold"))}
+    tree = extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent", "pinfold")
+    return {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
 
 
 def build_agent(directory, **options):
@@ -84,7 +85,7 @@ def test_exec_reaches_the_agent(earlier):
 
 
 def test_gather_saves_the_status(earlier, tmp_path):
-    run(earlier, "gather", "--config=DIR/config.yaml", str(tmp_path / "bundle.tar.gz"))
+    run(earlier, "gather", "--config=DIR/config.yaml", f"--output={tmp_path}/bundle.tar.gz")
     with tarfile.open(tmp_path / "bundle.tar.gz") as bundle:
         (name,) = (each for each in bundle.getnames() if each.endswith("status.json"))
         assert len(json.load(bundle.extractfile(name))["pods"]) == 1

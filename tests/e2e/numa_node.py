@@ -97,7 +97,7 @@ class NUMANode:
 
     def status(self):
         """Return the status of the worker's agent."""
-        return ControlClient(self._agent_socket("control.sock")).call("status", {})
+        return ControlClient(self._agent_socket("control.sock"), any_version=True).call("status", {})
 
     def agent_pods(self):
         return {each["name"]: each for each in self.status()["pods"]}

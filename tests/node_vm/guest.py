@@ -91,7 +91,7 @@ def until(done: Callable[[], Any], what: str, interval: float | None = None) -> 
 def status() -> Any:
     from agent.serve.control_client import ControlClient
 
-    return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("status", {})
+    return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0, any_version=True).call("status", {})
 
 
 def cgroup_settings(group: Path) -> dict[str, str]:

@@ -182,7 +182,7 @@ def partition() -> Any:
     group.mkdir()
     (group / "cpuset.cpus").write_text("7")
     (group / "cpuset.cpus.partition").write_text("root")
-    ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("look", {})
+    ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0, any_version=True).call("look", {})
     seen = {
         "partition": (group / "cpuset.cpus.partition").read_text().strip(),
         "web": cgroup_settings(GROUPS["web"]),

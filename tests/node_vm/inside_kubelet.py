@@ -314,7 +314,7 @@ def change_mode(method: str, params: dict[str, bool]) -> Any:
     """Pause, resume or release the node. Retry while the agent reports the change as pending, as it does on a slow disk."""
     from agent.serve.control_client import ControlClient
 
-    control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
+    control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0, any_version=True)
     (response,) = until(lambda: [control.call(method, params)], method, interval=1)
     return response
 

@@ -25,7 +25,6 @@ SERVICES = {
     "search.service": f"[Unit]\nRequires=indexer.service\nAfter=indexer.service\n[Service]\nExecStart={SLEEP}\n",
 }
 EVICTED = ("indexer", "search")
-PINFOLD_0_4_0 = "PYTHONPATH=/root/0.4.0 /usr/lib/pinfold/bin/python3 -m agent"
 # The files of apt, dpkg and the journal, and the backups that every change of a group leaves.
 NOT_COMPARED = re.compile(
     r"/(root|tmp|var/(tmp|log|cache|lib/(apt|dpkg))|run/(log|lock|udev|systemd/(?!system\.control)))|/etc/(group|gshadow)-"
@@ -149,8 +148,9 @@ def package_pin() -> Any:
         "pinfold pin db --cpu 1 --memory 128Mi",
         "pinfold pin orphan --cpu 500m --memory 64Mi",
         "pinfold pin --container box --cpu 1 --memory 64Mi",
-        "tar -xf /job/0.4.0.tar",
-        f"{PINFOLD_0_4_0} pin indexer --cpu 1 --memory 64Mi --queue research --preemptible",
+        "pinfold pin indexer --cpu 1 --memory 64Mi --queue research --preemptible",
+        # the drop-in as 0.4.0 wrote it
+        "sed -i '/^.Unit.$/d; /^AssertPathExists=/d' /etc/systemd/system/indexer.service.d/zz-pinfold.conf",
         "pinfold host-services --apply",
         "systemctl daemon-reload",
         "systemctl restart db orphan indexer",

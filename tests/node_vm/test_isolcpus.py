@@ -32,7 +32,7 @@ def package(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Path
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("isolcpus")
-    files = [*repack(package, directory), pack_release("0.4.0", directory)]
+    files = list(repack(package, directory))
     guides = select(
         {
             "install.md": ("2. Install the package",),

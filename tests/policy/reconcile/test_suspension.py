@@ -138,10 +138,10 @@ def test_a_pin_awaits_the_accountant_unless_the_handler_fails(tmp_path, monkeypa
     manifest = (QUEUED_POD % "example").replace("uid: web", "uid: pin.web")
     with host.manager.listening(), host.agent(features=[QueueAccess(LABEL, lambda: gate, lambda: gate)]):
         (host.manifests / "pin-web.yaml").write_text(manifest)
-        assert host.host.agent.call("pin-confirm", {"manifest": manifest}) == {"reclaiming": True}
+        assert host.host.agent.call("pin-confirm", {"manifest": manifest, "given": []}) == {"reclaiming": True}
         inject(monkeypatch, QueueHandler, "is_provisional")
         with pytest.raises(AgentError, match="was rejected: waiting for the accountant"):
-            host.host.agent.call("pin-confirm", {"manifest": manifest})
+            host.host.agent.call("pin-confirm", {"manifest": manifest, "given": []})
 
 
 @pytest.mark.parametrize("method", ["pin-confirm", "exec-prepare"])
@@ -158,7 +158,7 @@ def test_hint_for_a_request_is_searched_after_the_loop_has_answered(tmp_path, mo
         (host.manifests / "large.yaml").write_text(manifest)
         host.host.agent.call("look", {})
         with pytest.raises(AgentError, match="was rejected") as raised:
-            host.host.agent.call(method, {"manifest": manifest, "pod": "large", "container": ""})
+            host.host.agent.call(method, {"manifest": manifest, "given": [], "pod": "large", "container": ""})
     assert raised.value.hint.startswith("request at most")
     assert in_loop == {False}
 

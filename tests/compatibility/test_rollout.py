@@ -13,7 +13,7 @@ from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.room import NO_CPUS
 from agent.queues.accounting.node_report import decode_report
 from tests.device_plugin.node import plugin_node
-from tests.fleet.agents import Worker, agent_pod, node_view
+from tests.fleet.agents import Worker, node_view
 from tests.fleet.fitting import GPU, fit
 from tests.release.earlier import PREVIOUS, extract_release
 from tests.support.extender_cluster import Cluster

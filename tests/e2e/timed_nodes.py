@@ -158,7 +158,9 @@ class TimedNode:
             at, line = self._first_output(created["metadata"])
         assert_pinned(allowed_cpus(line))
         if self.role == PINFOLD:
-            entries = ControlClient(self._root / "run/pinfold/control.sock", any_version=True).call("status", {})["pods"]
+            entries = ControlClient(self._root / "run/pinfold/control.sock", any_version=True).call("status", {})[
+                "pods"
+            ]
             (entry,) = (entry for entry in entries if entry["name"] == name)
             assert (len(entry["claimedDevices"]), entry["misaligned"]) == (1, ""), entry
         self._api.request("DELETE", f"{PODS}/{name}?gracePeriodSeconds=0")

@@ -15,7 +15,6 @@ import pytest
 
 from release.deb import make
 from tests.node_vm.scenario import Seen, run_scenario, step
-from tests.release.earlier import pack_release
 from tests.systemd.cache import PYTHON, run
 from tests.systemd.document import guide_path, sections, select
 from tests.twin import host

@@ -5,7 +5,6 @@ It must also run with earlier releases, so a question consists of their stored f
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import sys
@@ -14,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from agent.daemon.decide.state import NodeRules, StateManager
-from agent.formats.stored.state import SCHEMA, decode, encode
+from agent.formats.stored.state import decode, encode
 from agent.formats.workloads.pods import decode_pod
 from agent.model.podresources import NodeDevices
 from agent.model.quantity import Quantity
@@ -58,20 +57,6 @@ def start_managers(node):
     return start(decode_machine(machine), decode_config(config))
 
 
-def read_state(text):
-    """Decode a state file of the working tree, also in a release that has only schema 3."""
-    payload = json.loads(text.splitlines()[1])
-    if payload["schema"] <= SCHEMA:
-        return decode(text.encode())
-    for record in payload["pods"]:
-        words = [*record.pop("obligations"), "resized" if record.pop("was_resized") else "not-resized"]
-        words += ["force-deleted"] * record.pop("is_force_deleted")
-        record["pod"]["metadata"].setdefault("annotations", {})["state.pinfold.dev/obligations"] = ",".join(words)
-    line = json.dumps(payload | {"schema": 3})
-    digest = hashlib.sha256(line.encode()).hexdigest()
-    return decode(f'{{"schema":3,"bytes":{len(line)},"sha256":"{digest}"}}\n{line}\n'.encode())
-
-
 def answer(question) -> dict:
     """Return the next state, and the UIDs of the pods that are `misaligned` in it.
 
@@ -81,7 +66,7 @@ def answer(question) -> dict:
     amounts = {name: Quantity.of(amount) for name, amount in question["allocatable"].items()}
     capacity = NodeCapacity(amounts, amounts, has_kubelet=question["source"] == "kubelet")
     rules = NodeRules(managers, capacity, policy_in_force(managers, managers.config))
-    agent = StateManager(NO_DISK, rules, read_state(question["state"]), stored=True)
+    agent = StateManager(NO_DISK, rules, decode(question["state"].encode()), stored=True)
     source, starting = question["source"], question["starting"]
     pods = map(decode_pod, question["pods"])
     wanted = [DesiredPod(pod, source, running="" if pod.uid == starting else "app") for pod in pods]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import subprocess
@@ -11,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import ceil
+from pathlib import Path
 
 from tests.comparison import decider
 from tests.comparison.histories import History, read_state
@@ -21,13 +23,30 @@ from tests.comparison.trades import TRADES, Trade
 VERDICTS = ("better", "traded", "equal", "worse")
 
 
+def convert_to_schema_3(state: str) -> str:
+    """Return a state file in the form that releases up to 0.9.0 read."""
+    payload = json.loads(state.splitlines()[1])
+    if payload["schema"] == 3:  # their own answer
+        return state
+    for record in payload["pods"]:
+        words = [*record.pop("obligations"), "resized" if record.pop("was_resized") else "not-resized"]
+        words += ["force-deleted"] * record.pop("is_force_deleted")
+        record["pod"]["metadata"].setdefault("annotations", {})["state.pinfold.dev/obligations"] = ",".join(words)
+    line = json.dumps(payload | {"schema": 3})
+    digest = hashlib.sha256(line.encode()).hexdigest()
+    return f'{{"schema":3,"bytes":{len(line)},"sha256":"{digest}"}}\n{line}\n'
+
+
 @contextmanager
 def start_decider(tree):
     """Yield a function like `decider.answer`, which uses the package `agent` in this directory."""
     command, environment = [sys.executable, decider.__file__], {**os.environ, "PYTHONPATH": str(tree)}
+    has_schema_3 = any("\nSCHEMA = 3\n" in path.read_text() for path in Path(tree).rglob("state.py"))
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
 
         def decide(question):
+            if has_schema_3:
+                question = question | {"state": convert_to_schema_3(question["state"])}
             print(json.dumps(question), file=child.stdin, flush=True)
             line = child.stdout.readline()
             assert line, f"the code in {tree} has failed; see its traceback"

@@ -105,7 +105,7 @@ CHECKS = {
     ),
     "nspawn": Check(
         "3",
-        8,
+        9,
         "tools",
         (
             "agent/daemon/host_queues/",
@@ -117,6 +117,7 @@ CHECKS = {
             "docs/guides/install.md",
             "docs/guides/standalone.md",
             "release/bundle.py",
+            "release/install.sh",
             "systemd/",
             "tests/systemd/",
         ),

@@ -36,14 +36,21 @@ def run_two_boots(module, files, tmp_path_factory):
 
     files: the text of each file in /job.
     """
+    job = tmp_path_factory.mktemp("job")
+    for name, text in files.items():
+        (job / name).write_text(text)
+    return run_boots(module, job, 2, tmp_path_factory)
+
+
+def run_boots(module, job, count, tmp_path_factory):
+    """Boot `count` times with this directory as /job, and return the results of the module's `BOOTS`, by step."""
     if os.geteuid() != 0 or not all(map(shutil.which, ("systemd-nspawn", "mmdebstrap"))):
         pytest.skip("needs root, systemd-nspawn and mmdebstrap")
-    job, out = (tmp_path_factory.mktemp(name) for name in ("job", "out"))
-    for name, text in {"inside.py": PROGRAM.format(module=module), **files}.items():
-        (job / name).write_text(text)
+    out = tmp_path_factory.mktemp("out")
+    (job / "inside.py").write_text(PROGRAM.format(module=module))
     binds = {"/source": cache.REPOSITORY, "/packages": _find_packages(tmp_path_factory)}
     disk = {path: tmp_path_factory.mktemp("disk") for path in DISK}
-    for _ in range(2):
+    for _ in range(count):
         container.boot(cache.root_file_system(), job, out, binds, f"pinfold-boots-{os.getpid()}", disk=disk)
     assert (out / "results.json").exists(), (out / "log").read_text()
     return json.loads((out / "results.json").read_text())

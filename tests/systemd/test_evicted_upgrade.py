@@ -1,0 +1,42 @@
+"""An upgrade from the previous release starts no evicted service. The steps are in `evictions/upgrade.py`."""
+
+from __future__ import annotations
+
+import platform
+import shutil
+import tarfile
+
+import pytest
+
+from release import bundle
+from tests.release.earlier import PREVIOUS, extract_release
+from tests.systemd import cache
+from tests.systemd.document import bash_blocks
+from tests.systemd.two_boots import run_boots, step
+
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("nspawn"), pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    job, dist = (tmp_path_factory.mktemp(name) for name in ("job", "dist"))
+    previous = extract_release(PREVIOUS, job / "previous")
+    bundle.build_wheel(previous, previous)
+    with tarfile.open(bundle.make(dist, cache.PYTHON, platform.machine())) as archive:
+        archive.extractall(dist / "unpacked")
+    shutil.move(next((dist / "unpacked").iterdir()), job / "bundle")
+    (before_pip,) = bash_blocks("upgrade.md", "Upgrade with pip")
+    (job / "step.sh").write_text(before_pip)
+    return run_boots("evictions.upgrade", job, 1, tmp_path_factory)
+
+
+@pytest.mark.parametrize("name", ["with_pip", "with_bundle"])
+def test_evicted_service_cannot_start_during_an_upgrade_and_returns_afterwards(results, name):
+    seen = step(results, name)
+    assert (seen["exit"], seen["attempts"], seen["runs"][1]) == (0, [1], seen["runs"][0])
+    assert seen["targets"] == ["agent/node/state/holds.py", "pinfold/__init__.py"]
+    assert seen["returned"] == {"cache.service": "active"}
+
+
+def test_removal_deletes_the_files_that_the_upgrade_has_kept(results):
+    assert step(results, "removed") == {"left": []}

@@ -25,7 +25,7 @@ _NEW_POD_MS = 300.0
 def rows(scale: Scale) -> Iterator[Row]:
     candidates, waiting, rounds = scale.pick((190, 200, 5), (24, 6, 1))
     with tempfile.TemporaryDirectory() as name:
-        release = checkout(Path(name) / "release", "agent", "pinfold", "benchmarks", "tests")
+        release = checkout(Path(name) / "release")
         arguments = [str(candidates), str(waiting), str(rounds), "limit", "order", "room"]
         with ThreadPoolExecutor() as pool:
             now, before = pool.map(lambda tree: _probe(tree, arguments), (ROOT, release))

@@ -102,6 +102,14 @@ def restart_agent(side):
     sh("systemctl", "restart", "pinfold")
 
 
+def start_baseline():
+    """Run the agent of BASELINE without a state, because it cannot read today's. No pod may exist."""
+    sh("systemctl", "stop", "pinfold")
+    for path in Path("/var/lib/pinfold").glob("pinfold_state*"):
+        path.unlink()
+    restart_agent(BASELINE)
+
+
 def read_sample_count():
     return json.loads((JOB / "samples.json").read_text())
 
@@ -142,6 +150,7 @@ def install():
 
 def turns():
     seen = {}
+    start_baseline()
     with start_pod("turns", 6, 1, 3) as (_, *shared):
 
         def measure(side):
@@ -164,6 +173,7 @@ def turns():
 def busy():
     seen = {}
     for name, shape in PODS.items():
+        start_baseline()
         with start_pod(name, *shape) as workers:
             for side in BASELINE, "pinfold":
                 restart_agent(side)

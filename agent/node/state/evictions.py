@@ -50,8 +50,8 @@ class EvictionsFile:
         """Return the saved evictions, and change nothing. Raises EvictionsFileError."""
         try:
             root = Field(json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES)))
-            if not 1 <= (schema := root["schema"].integer()) <= _SCHEMA:
-                raise root["schema"].error(f"is {schema}, but this version supports only 1 to {_SCHEMA}")
+            if (schema := root["schema"].integer()) not in (1, _SCHEMA):
+                raise root["schema"].error(f"is {schema}, but this version supports only 1 and {_SCHEMA}")
             if schema == 1:
                 for eviction in root["evictions"].elements():
                     migrate_eviction_to_schema_2(eviction)

@@ -58,9 +58,7 @@ def list_saved_units(status: Status, pod: str = "") -> dict[str, bool]:
     units: dict[str, bool] = {}
     for eviction in status.get("evictions", ()):
         if eviction["phase"] != "finished" and pod in ("", eviction["pod"]):
-            if "units" not in eviction and eviction["service"]:  # the agent is older than this command
-                units[eviction["service"]] = True
-            units |= {unit["name"]: not unit["cancelled"] for unit in eviction.get("units", ())}
+            units |= {unit["name"]: not unit["cancelled"] for unit in eviction["units"]}
     return units
 
 

@@ -18,7 +18,7 @@ from agent.model.eviction import CANCEL_REASON
 from agent.model.plurals import format_count
 from agent.model.state import EMPTY_STATE
 from agent.node.state import file_names
-from agent.serve.control_client import AgentNotRunningError, ControlClient
+from agent.serve.control_client import AgentNotRunningError, AgentVersionError, ControlClient
 
 _RUNTIME_SECONDS = 120.0  # the agent may update many containers through the runtime, or wait for it in vain
 
@@ -48,21 +48,24 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
     """
     socket = select_agent_to_change(socket, config, flags)
     try:
-        result = _release_with_agent(ControlClient(socket, any_version=True), apply=mode == "apply")
+        result = _release_with_agent(socket, apply=mode == "apply")
     except AgentNotRunningError:
         result = _release_without_agent(config, flags, apply=mode == "apply")
     print_result(output, result, format_release_result(result))
     return 1 if result["failed"] else 0
 
 
-def _release_with_agent(agent: ControlClient, *, apply: bool) -> Mapping[str, Any]:
+def _release_with_agent(socket: Path, *, apply: bool) -> Mapping[str, Any]:
     from agent.commands.pin_evictions import list_saved_units
 
-    units = [name for name, is_wanted in list_saved_units(agent.call("status", {})).items() if is_wanted]
-    result = agent.call("release", {"apply": apply}, extra_seconds=_RUNTIME_SECONDS if apply else 0.0)
+    agent, units = ControlClient(socket), []
+    with suppress(AgentVersionError):  # that agent starts the evicted units too, but the result does not list them
+        units = [name for name, is_wanted in list_saved_units(agent.fetch_status()).items() if is_wanted]
+    extra_seconds = _RUNTIME_SECONDS if apply else 0.0
+    result = ControlClient(socket, any_version=True).call("release", {"apply": apply}, extra_seconds=extra_seconds)
     if not units:
         return result
-    remaining = list_saved_units(agent.call("status", {})) if apply else {}
+    remaining = list_saved_units(agent.fetch_status()) if apply else {}
     failed = {name: "it was not started; see `pinfold status`" for name in units if name in remaining}
     return {**result, "started": [name for name in units if name not in failed], "failed": result["failed"] | failed}
 

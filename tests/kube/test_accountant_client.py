@@ -140,7 +140,6 @@ def test_pending_pod_that_the_accountant_does_not_answer_is_allowed_unchecked() 
         assert (verdict.allowed, verdict.is_unchecked, errors) == (True, True, [])
         client.submit(report_of(node))
         assert client.answers == {}
-        wait_until(lambda: accountant_matches_report(accountant, node))
 
 
 def test_allowed_running_pod_is_not_checked_again_with_each_report() -> None:

@@ -117,7 +117,7 @@ def test_one_connection_serves_multiple_requests(path: Path) -> None:
     assert send_raw_bytes(path, line % 1 + line % 2) == [
         {"result": {"params": {"n": n}}, "version": __version__} for n in (1, 2)
     ]
-    assert send_raw_bytes(path, b'{"method": "echo"}\n') == [{"result": {"params": {}}}]
+    assert send_raw_bytes(path, b'{"method": "echo"}\n') == [{"result": {"params": {}}, "version": __version__}]
 
 
 @pytest.mark.usefixtures("server")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import platform
 import shutil
+import subprocess
 import tarfile
 
 import pytest
@@ -40,3 +41,10 @@ def test_evicted_service_cannot_start_during_an_upgrade_and_returns_afterwards(r
 
 def test_removal_deletes_the_files_that_the_upgrade_has_kept(results):
     assert step(results, "removed") == {"left": []}
+
+
+def test_debian_package_has_the_targets_of_all_stored_links(package):
+    """dpkg replaces a file atomically, so a file that both versions have is never missing."""
+    paths = subprocess.run(["dpkg", "--contents", package], capture_output=True, text=True, check=True).stdout.split()
+    for target in ("pinfold/__init__.py", "agent/node/state/holds.py"):
+        assert f"./usr/lib/pinfold/site-packages/{target}" in paths

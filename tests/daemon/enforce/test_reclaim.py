@@ -390,7 +390,7 @@ def test_decision_log_with_queue_rejections_and_evictions_replays(tmp_path, caps
     assert (len(host.evicted()), ended.value.code) == (1, 0), capsys.readouterr()
 
 
-@pytest.mark.parametrize("content", ["{", '{"schema": 2, "evictions": []}', '{"schema": 1, "evictions": [{"pod": 1}]}'])
+@pytest.mark.parametrize("content", ["{", '{"schema": 3, "evictions": []}', '{"schema": 1, "evictions": [{"pod": 1}]}'])
 def test_unusable_file_is_kept_and_reported(start, tmp_path, content):
     (tmp_path / "state").mkdir()
     (tmp_path / "state/evictions").write_text(content)

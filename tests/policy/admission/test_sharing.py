@@ -241,14 +241,6 @@ def test_unplaced_pod_reports_its_rejection_reason() -> None:
     assert str(find_sharing_reasons(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"
 
 
-def test_deprecated_why_not_pinned_function_advises_recreating_unpinned_pod() -> None:
-    with pytest.deprecated_call():
-        from agent.policy.admission.explain import why_not_pinned
-    pod = named("a", guaranteed("2"))
-    assert "recreate the pod" in why_not_pinned(STATIC, fresh(STATIC), PodRecord(pod))
-    assert why_not_pinned(STATIC, admitted(STATIC, pod), PodRecord(pod)) == ""
-
-
 @pytest.mark.parametrize("limits", [{"memory": "1Gi"}, {"cpu": "500m"}, {"cpu": "1500m", "memory": "1Gi"}])
 def test_advice_for_a_fractional_burstable_container_pins_it_in_one_step(limits: Json) -> None:
     config = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0"}

@@ -8,7 +8,7 @@ PINNED_HELM = $(addsuffix /helm,$(shell test ! -x $(BIN)/python || $(BIN)/python
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs iproute2 iptables lintian \
 	mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
 # Tests marked `real` that can run beside a cluster.
-TOOLS := tests/chart tests/docs/test_alerts.py tests/docs/test_monitoring.py tests/extender tests/kubectl tests/release tests/serve/test_page_real.py tests/systemd
+TOOLS := tests/chart tests/docs/test_alerts.py tests/docs/test_monitoring.py tests/parts/scheduler tests/commands/test_kubectl.py tests/release tests/status/test_page_real.py tests/systemd
 
 .PHONY: help venv lint test test-long packages test-root test-tools test-e2e test-smoke test-vm ci lock generate
 
@@ -28,7 +28,7 @@ lint: venv ## Check style, types and generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/python -m agent.proto.generate --check
+	$(BIN)/python -m pinfold.proto.generate --check
 	$(BIN)/python -m release.reference --check
 
 test: venv ## Run the default suite
@@ -69,7 +69,7 @@ lock: venv ## Rewrite requirements.lock; UPGRADE=1 upgrades to the newest versio
 	$(BIN)/python -m release.lock $(if $(UPGRADE),--upgrade)
 
 generate: venv ## Regenerate gRPC code, the man page, docs/reference, completions, image tags and the manifests
-	$(BIN)/python -m agent.proto.generate
+	$(BIN)/python -m pinfold.proto.generate
 	$(BIN)/python -m release.man_page
 	$(BIN)/python -m release.reference
 	$(BIN)/python -m release.image_tags

@@ -19,7 +19,7 @@ _RELATIVE_LINK = re.compile(r"(?P<image>!?)\[(?P<text>[^\[\]]*)\]\((?P<path>[^)#
 
 def write_manual(root: Path, output: Path) -> None:
     """Write the manual of the source tree `root` to `output`, so that none of its links leaves that directory."""
-    contents = runpy.run_path(str(root / "agent/manual.py"))
+    contents = runpy.run_path(str(root / "agent/pinfold/tools/manual.py"))
     files = (path.relative_to(root).as_posix() for path in (root / "docs").rglob("*") if path.is_file())
     installed = {source: source.removeprefix("docs/") for source in files}
     installed |= {
@@ -57,7 +57,7 @@ def relink(text: str, page: str, installed: Mapping[str, str]) -> str:
 
 
 class PinfoldHook(BuildHookInterface):  # type: ignore[type-arg]
-    """Adds the manual to the wheel as agent/docs, and agent/commit.txt if the source is a git checkout.
+    """Adds the manual to the wheel as pinfold/docs, and pinfold/commit.txt if the source is a git checkout.
 
     An sdist already contains its commit.txt. An editable install reads the manual and the commit from the checkout.
     """
@@ -71,7 +71,7 @@ class PinfoldHook(BuildHookInterface):  # type: ignore[type-arg]
         if self.target_name == "wheel":
             manual = Path(self._directory.name) / "docs"
             write_manual(Path(self.root), manual)
-            build_data["force_include"][str(manual)] = "agent/docs"
+            build_data["force_include"][str(manual)] = "pinfold/docs"
         if (Path(self.root) / ".git").exists():
             self._write_commit(build_data)
 
@@ -91,4 +91,5 @@ class PinfoldHook(BuildHookInterface):  # type: ignore[type-arg]
             return
         note = Path(self._directory.name) / "commit.txt"
         note.write_text(result.stdout, encoding="ascii")
-        build_data["force_include"][str(note)] = "agent/commit.txt"
+        package = "pinfold" if self.target_name == "wheel" else "agent/pinfold"
+        build_data["force_include"][str(note)] = f"{package}/commit.txt"

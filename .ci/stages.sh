@@ -2,7 +2,7 @@
 # shellcheck shell=bash disable=SC2154,SC2164
 
 # The slow tests in these directories run against the wheel, and all others against the source.
-WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve,setup})
+WHEEL_TESTS=(tests/{checkpoints,commands,config,daemon,explain,model,occupancy,parts/queues,parts/teams,podresources,pods,policies,reconcile,startup,status,support})
 WORKERS=3 # of the unprivileged tests, which spend much of their time waiting
 NO_TESTS=5 # the exit status of pytest
 export PYTEST_ADDOPTS="--durations=0 --durations-min=2 --maxprocesses=$WORKERS"
@@ -98,11 +98,11 @@ stage_wheel() {
     "$work/python/bin/python3" -m venv "$work/venv"
     "$work/venv/bin/pip" install -q --no-deps -r requirements.lock
     "$work/venv/bin/pip" install -q --no-deps "$work"/dist/*.whl
-    copy_checkout wheel ':!agent' ':!pinfold'
+    copy_checkout wheel ':!agent'
     copy_test_vectors
     unprivileged wheel "$work/venv/bin/pinfold demo > /dev/null
         pytest() { $work/venv/bin/python -m pytest -q -n $WORKERS \"\$@\"; }
-        pytest tests/commands/test_{about,docs,help,run_directory}.py tests/daemon/test_run.py
+        pytest tests/commands/test_{about,docs,help,run_directory}.py tests/startup/test_run.py
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 

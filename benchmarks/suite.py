@@ -9,12 +9,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Self
 
-from agent.errors import AgentError
 from benchmarks.harness.curve import Curve
 from benchmarks.harness.figure import Scale
 from benchmarks.harness.machine import MachineNote
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Row
+from pinfold.errors import AgentError
 
 BENCHMARKS = {
     "latency": "tail latency of a probe with noisy pods and noisy host processes (root)",

@@ -1,7 +1,7 @@
 """Generates the HTML reference of the Python API with pdoc: `python -m release.api_docs DIRECTORY`.
 
-The public API is `agent.client` and `agent.proto`, which `pinfold.client` and `pinfold.proto` re-export. The .proto files
-document the messages. Everything else in `agent` is internal. Any pdoc warning fails the build.
+The public API is `pinfold.client` and `pinfold.proto`. The .proto files document the messages. Everything else is internal.
+Any pdoc warning fails the build.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import sys
 import warnings
 from pathlib import Path
 
-PUBLIC = ("agent.client",)
+PUBLIC = ("pinfold.client",)
 
 
 def build(directory: Path) -> list[str]:

@@ -22,8 +22,8 @@ from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from agent import __version__
-from agent.version import build_commit
+from pinfold import __version__
+from pinfold.support.version import build_commit
 from release import OLDEST_PYTHON
 from release.lock import CHECKOUT, locked
 

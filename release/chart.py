@@ -11,7 +11,7 @@ from pathlib import Path
 
 import yaml
 
-from agent import __version__
+from pinfold import __version__
 from release.chart_schema import values_schema
 
 ROOT = Path(__file__).resolve().parents[1]

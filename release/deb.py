@@ -16,14 +16,14 @@ from datetime import UTC, datetime
 from email.utils import format_datetime
 from pathlib import Path
 
-from agent import __version__
-from agent.manual import ATTACHMENTS
-from agent.version import NOTE, build_commit
+from pinfold import __version__
+from pinfold.support.version import NOTE, build_commit
+from pinfold.tools.manual import ATTACHMENTS
 from release.bundle import BuildError, check_output_directory, run
 from release.lock import CHECKOUT
 
 SOURCE = (
-    *("agent", "pinfold", "completion", "debian", "docs", "man", "release", "systemd"),
+    *("agent", "completion", "debian", "docs", "man", "release", "systemd"),
     *("LICENSE", "README.md", "hatch_build.py", "pyproject.toml", "requirements.lock"),
     *ATTACHMENTS.values(),
 )
@@ -77,7 +77,7 @@ def _add_changelog_entry(path: Path, source: Path) -> None:
     maintainer = run(["dpkg-parsechangelog", f"--file={path}", "--show-field=Maintainer"]).splitlines()[-1]
     entry = (
         f"pinfold ({package_version(committed)}) unstable; urgency=medium\n\n"
-        f"  * Build of commit {build_commit(source / 'agent')}.\n\n -- {maintainer}  {format_datetime(committed)}\n\n"
+        f"  * Build of commit {build_commit(source / 'agent/pinfold')}.\n\n -- {maintainer}  {format_datetime(committed)}\n\n"
     )
     path.write_text(entry + path.read_text(encoding="utf-8"), encoding="utf-8")
 

@@ -22,7 +22,7 @@ from release.lock import CHECKOUT, locked
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")  # as in debian/control and the classifiers in pyproject.toml
 PREFIX = "usr/lib/pinfold"
-COMMANDS = {"pinfold": "agent.__main__", "kubectl-pinfold": "agent.kubectl.cli"}
+COMMANDS = {"pinfold": "pinfold.__main__", "kubectl-pinfold": "pinfold.commands.kubectl"}
 # -I ignores PYTHONPATH and the user's site-packages.
 _COMMAND = f"#!/{PREFIX}/bin/python3 -I\nfrom {{module}} import main\n\nmain()\n"
 _LICENSE_FILE = re.compile(r"(LICEN[CS]E|COPYING|NOTICE).*")

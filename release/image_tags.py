@@ -1,11 +1,11 @@
-"""`python -m release.image_tags` sets the image tags in the manifests and guides to `agent.__version__`."""
+"""`python -m release.image_tags` sets the image tags in the manifests and guides to `pinfold.__version__`."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-from agent import __version__
+from pinfold import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLES = ROOT / "examples" / "kubernetes"

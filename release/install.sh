@@ -103,7 +103,7 @@ link "$share/fish/vendor_completions.d/pinfold.fish" /usr/local/share/fish/vendo
 units=$share/pinfold/systemd
 # An agent that has run without a configuration file keeps the defaults.
 if [ ! -f /etc/systemd/system/pinfold.service ] && [ ! -e /etc/pinfold/config.yaml ] && [ ! -L /etc/pinfold/config.yaml ]; then
-    config=$("$prefix/bin/python" -I -m agent.installation.first_config < "$units/config.yaml")
+    config=$("$prefix/bin/python" -I -m pinfold.tools.installation.first_config < "$units/config.yaml")
     (umask 022 && mkdir -p /etc/pinfold && printf '%s\n' "$config" > /etc/pinfold/config.yaml)
 fi
 mkdir -p /etc/systemd/system
@@ -117,7 +117,7 @@ if command -v systemd-sysusers > /dev/null; then
     systemd-sysusers
     systemd-tmpfiles --create /etc/tmpfiles.d/pinfold.conf
 fi
-"$prefix/bin/python" -I -m agent.installation.guards
+"$prefix/bin/python" -I -m pinfold.tools.installation.guards
 if [ -d /run/systemd/system ]; then
     # A reload clears memory.oom.group in containers.
     grouped=$(grep -rlsx 1 --include=memory.oom.group /sys/fs/cgroup | grep '\.scope/[^/]*$' || true)

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import click
 
-from agent import __version__
-from agent.cli import cli
-from agent.kubectl.cli import cli as plugin
+from pinfold import __version__
+from pinfold.commands.cli import cli
+from pinfold.commands.kubectl import cli as plugin
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 PAGE = CHECKOUT / "man" / "pinfold.1"
@@ -107,7 +107,7 @@ def _escape(text: str) -> str:
 def completion(shell: str) -> str:
     """Return a shell's completion script. The script queries pinfold at run time, so it cannot become outdated."""
     environment = {**os.environ, "_PINFOLD_COMPLETE": f"{shell}_source"}
-    command = [sys.executable, "-c", "from agent.cli import main; main()"]
+    command = [sys.executable, "-c", "from pinfold.commands.cli import main; main()"]
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
 
 

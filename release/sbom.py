@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 
-from agent import __version__
+from pinfold import __version__
 from release.lock import locked
 
 

@@ -8,7 +8,7 @@
 #   IMAGE_SUFFIX  appended to the tag of the image, such as -arm64; see `push-index`
 #   GIT_TAG       the tag that is being released, which `check-version` then checks too
 
-VERSION = $(shell sed -n 's/^__version__ = "\([^"]*\)".*/\1/p' agent/__init__.py)
+VERSION = $(shell sed -n 's/^__version__ = "\([^"]*\)".*/\1/p' agent/pinfold/__init__.py)
 NAME = pinfold-$(VERSION)
 REPOSITORY = $(or $(REGISTRY),localhost)/pinfold
 IMAGE = $(REPOSITORY):$(VERSION)$(IMAGE_SUFFIX)

@@ -1,4 +1,4 @@
-"""`python -m release.versions [TAG]` checks both changelogs, the chart and a git tag against `agent.__version__`."""
+"""`python -m release.versions [TAG]` checks both changelogs, the chart and a git tag against `pinfold.__version__`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 import sys
 from pathlib import Path
 
-from agent import __version__
+from pinfold import __version__
 from release.lock import CHECKOUT
 
 UNRELEASED = "Not released yet."
@@ -28,11 +28,11 @@ def find_mismatches(root: Path, version: str, tag: str | None = None) -> list[st
         match = re.search(pattern, (root / name).read_text(encoding="utf-8"), re.MULTILINE)
         stated = match[1] if match else "no version"
         if stated != version:
-            mismatches.append(f"{name} has {stated}, but agent/__init__.py has {version}; {remedy}")
+            mismatches.append(f"{name} has {stated}, but agent/pinfold/__init__.py has {version}; {remedy}")
     if tag is None:
         return mismatches
     if tag != f"v{version}":
-        mismatches.append(f"the tag is {tag}, but agent/__init__.py has {version}; tag the commit v{version}")
+        mismatches.append(f"the tag is {tag}, but agent/pinfold/__init__.py has {version}; tag the commit v{version}")
     if UNRELEASED in (root / "CHANGELOG.md").read_text(encoding="utf-8"):
         mismatches.append(f'CHANGELOG.md says "{UNRELEASED}"; remove that, and tag the new commit')
     return mismatches

@@ -18,19 +18,19 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.workermanage import WorkerController
 
-from agent.node.machine.capture import open_sample_machine
-from agent.process.worker import Worker
-from agent.serve.loop import ServingLoop
+from pinfold.support.process.worker import Worker
+from pinfold.support.servers.loop import ServingLoop
+from pinfold.topology.sysfs.capture import open_sample_machine
 from tests import rotation
-from tests.support import delays, forked
-from tests.support.collection import StaggeredCollection
-from tests.support.examples import draw_independently, is_property, skip_preparations
-from tests.support.reports import BatchedReader, BriefReports, shows_only_outcomes
-from tests.support.sampling import is_light, sample_cases
-from tests.support.scratch import find_parent, is_scratch, scratch_directory
-from tests.support.shared import SHARED
+from tests.harness import delays, forked
+from tests.harness.collection import StaggeredCollection
+from tests.harness.examples import draw_independently, is_property, skip_preparations
+from tests.harness.reports import BatchedReader, BriefReports, shows_only_outcomes
+from tests.harness.sampling import is_light, sample_cases
+from tests.harness.scratch import find_parent, is_scratch, scratch_directory
+from tests.harness.shared import SHARED
 
-pytest.register_assert_rewrite("tests.policy.reconcile.lifetime_model")
+pytest.register_assert_rewrite("tests.reconcile.lifetime_model")
 
 YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python's default is 700
 MAX_WORKERS = 8  # each one collects all tests, and needs 0.5 GiB of memory
@@ -251,7 +251,7 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 def unpacked_sample(monkeypatch: pytest.MonkeyPatch, sample_root: Path) -> None:
     """Keep `--sample` from unpacking the sample machine for each command of the test. The commands only read it."""
     for module in ("config", "explain_offline", "run_directory", "topology"):
-        monkeypatch.setattr(f"agent.commands.{module}.open_sample_machine", partial(nullcontext, sample_root))
+        monkeypatch.setattr(f"pinfold.commands.{module}.open_sample_machine", partial(nullcontext, sample_root))
 
 
 @pytest.fixture(scope="session")

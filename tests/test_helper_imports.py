@@ -19,10 +19,10 @@ def imported_test_modules(source):
 @pytest.mark.parametrize(
     "statement",
     [
-        "from tests.queues.test_cycle import job",
-        "from tests.queues import build, test_cycle",
-        "from tests.queues import (\n    build,\n    test_cycle,\n)",
-        "    import tests.queues.test_cycle",
+        "from tests.parts.queues.simulator.test_cycle import job",
+        "from tests.parts.queues import build, test_cycle",
+        "from tests.parts.queues import (\n    build,\n    test_cycle,\n)",
+        "    import tests.parts.queues.simulator.test_cycle",
     ],
 )
 def test_every_form_of_import_is_found(statement):
@@ -35,4 +35,4 @@ def test_no_module_imports_a_test_module(directory):
     for path in (REPOSITORY / directory).rglob("*.py"):
         if modules := imported_test_modules(path.read_text()):
             importers[str(path.relative_to(REPOSITORY))] = modules
-    assert not importers, "move the helpers into a module beside the tests, or into tests/support"
+    assert not importers, "move the helpers into a module beside the tests, or into tests/harness"

@@ -38,7 +38,7 @@ ROTATING = (
 )
 # containerd 2.2 is in neither Debian nor conda-forge.
 OUTSIDE_CI = ["tests/e2e/test_agent_down.py"]
-MODULE, CONTAINERFILE = "agent/node/service_manager.py", "examples/kubernetes/Containerfile"
+MODULE, CONTAINERFILE = "agent/pinfold/support/process/service_manager.py", "examples/kubernetes/Containerfile"
 
 
 class Checkout:
@@ -252,7 +252,7 @@ def test_record_from_before_a_new_group_keeps_its_order_and_its_postponed_checks
 
 
 def test_change_of_the_resize_rules_selects_the_resizes_with_real_memory(checkout):
-    checkout.commit("agent/policy/resize/pinned.py")
+    checkout.commit("agent/pinfold/policies/resize/pinned.py")
     assert list_due(checkout) == {"real-pages", "combined-rounds"}
 
 

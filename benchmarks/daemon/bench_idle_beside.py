@@ -32,15 +32,15 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Row
 from benchmarks.soak.samples import cost
-from tests.accountant.clusters import queue
-from tests.kube.servers import pod
-from tests.kube.sources.pods_service import Kubelet as PodsKubelet
-from tests.kube.sources.pods_service import serving as serving_pods
-from tests.serve.kubelets import Kubelet, device, holding
-from tests.serve.kubelets import serving as serving_resources
-from tests.support.agents import Agent, pod_text
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from tests.harness.agents import Agent, pod_text
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.parts.queues.accountant.clusters import queue
+from tests.podresources.kubelets import Kubelet, device, holding
+from tests.podresources.kubelets import serving as serving_resources
+from tests.pods.sources.pods_service import Kubelet as PodsKubelet
+from tests.pods.sources.pods_service import serving as serving_pods
+from tests.support.kube.servers import pod
 
 HALF = 15  # half of the pods come from the kubelet, and half from manifests
 QUEUES = 50
@@ -49,7 +49,7 @@ QUICK_SETTLE_SECONDS = 0.5  # until the threads that served the readiness reques
 _WATCHER = """
 import sys
 from pathlib import Path
-from agent.client import connect, watch
+from pinfold.client import connect, watch
 with connect(Path(sys.argv[1])) as service:
     for number, _ in enumerate(watch(service)):
         if number == 0:
@@ -121,7 +121,7 @@ def _accountant(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
         "api": {"port": reserve_port()},
     }
     (directory / "accountant.yaml").write_text(yaml.safe_dump({"queues": section}))
-    command = ("-m", "agent", "queues", "serve", "--config", str(directory / "accountant.yaml"))
+    command = ("-m", "pinfold", "queues", "serve", "--config", str(directory / "accountant.yaml"))
     with _process(*command) as process:
         wait_until(lambda: process.poll() is not None or (directory / "queues-grpc.sock").exists())
         if process.poll() is not None:

@@ -20,18 +20,18 @@ from typing import Any
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from agent.node.cgroups.hierarchy import Hierarchy
 from benchmarks.daemon.big_node import precise_cpu_ms, process_id
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.kube.servers import pod, pod_list, served
-from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.agents import Agent, running
-from tests.support.ports import reserve_port
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy
+from pinfold.model.cpuset import CPUSet
+from tests.enforcement.cgroups.cgroup_parent import join, need_cpus, real_parent
+from tests.harness.agents import Agent, running
+from tests.harness.ports import reserve_port
+from tests.support.kube.servers import pod, pod_list, served
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 _STATIC_MEMORY = {"memoryManagerPolicy": "Static", "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100Mi"}}]}
 

@@ -19,16 +19,16 @@ from typing import Any
 
 import grpc
 
-from agent.proto import podresources_v1_pb2 as v1
 from benchmarks.daemon.bench_pod_event import Node
 from benchmarks.daemon.big_node import precise_cpu_ms, prepared, process_id, until_ready
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.kube.servers import pod
-from tests.serve.kubelets import device, holding
-from tests.support.ports import reserve_port
+from pinfold.proto import podresources_v1_pb2 as v1
+from tests.harness.ports import reserve_port
+from tests.podresources.kubelets import device, holding
+from tests.support.kube.servers import pod
 
 RESOURCE = "example.com/gpu-memory"
 MAX_RATIO = 2  # between the costs of an admission beside many devices and beside 8

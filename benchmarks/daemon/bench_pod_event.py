@@ -30,9 +30,9 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.kube.servers import pod
-from tests.support.agents import Agent
-from tests.support.ports import reserve_port
+from tests.harness.agents import Agent
+from tests.harness.ports import reserve_port
+from tests.support.kube.servers import pod
 
 MAX_RATIO = 3  # between the costs on the largest and the smallest node
 # An event takes at least two such periods, and the topology object is written at most five times a second.

@@ -21,9 +21,9 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.support.agents import running
-from tests.support.ports import reserve_port
+from tests.enforcement.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.harness.agents import running
+from tests.harness.ports import reserve_port
 
 
 @contextmanager

@@ -26,16 +26,16 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from agent.formats.served.podresources import AnswersEncoder, encode_allocatable, encode_get
-from agent.model.cpuset import CPUSet
-from agent.model.podresources import ContainerView, PodResourcesView, PodView
-from agent.model.state import MemoryBlock
-from agent.serve.loop import ServingLoop
-from agent.serve.podresources import Endpoint, PodResourcesServer
-from agent.serve.sockets import SocketAccess
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.http2_load import LoadClient, measure, time_paced_call
 from benchmarks.harness.row import Reference, Row
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.devices import ContainerView, PodResourcesView, PodView
+from pinfold.model.state import MemoryBlock
+from pinfold.podresources.encoding import AnswersEncoder, encode_allocatable, encode_get
+from pinfold.podresources.server import Endpoint, PodResourcesServer
+from pinfold.support.servers.loop import ServingLoop
+from pinfold.support.servers.sockets import SocketAccess
 
 METHODS = ("List", "GetAllocatableResources")
 ROUNDS = 3

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.formats.stored.state import decode
 from benchmarks.daemon.big_node import prepared, until_ready
 from benchmarks.harness.figure import Figure, Scale, repeated
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Row, Target
+from pinfold.checkpoints.formats.state import decode
 
 LIMIT_MS = 2000.0
 

@@ -22,10 +22,10 @@ from benchmarks.harness.problems import CannotRunError
 from benchmarks.harness.row import Reference, Row
 from benchmarks.soak.api_server import Pods, api_server
 from tests.e2e.images import base_archive
-from tests.kube.servers import pod_list, served
+from tests.harness.agents import TWO_SOCKETS, Agent
+from tests.harness.ports import reserve_port
 from tests.release.earlier import PREVIOUS
-from tests.support.agents import TWO_SOCKETS, Agent
-from tests.support.ports import reserve_port
+from tests.support.kube.servers import pod_list, served
 from tests.systemd.cache import memory_directory
 
 # Arguments: the image's root, the agent's directory, the machine, then the command. `exec` keeps the process id.

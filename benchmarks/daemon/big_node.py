@@ -13,14 +13,14 @@ from typing import Any
 
 import yaml
 
-from agent.errors import AgentError
 from benchmarks.harness.disks import disks
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.agents import Agent
-from tests.support.forked import Process
-from tests.support.ports import reserve_port
+from pinfold.errors import AgentError
+from tests.harness.agents import Agent
+from tests.harness.forked import Process
+from tests.harness.ports import reserve_port
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 TIMEOUT_SECONDS = 120.0  # allows for a busy machine
 EXCLUSIVE = 400  # the maximum number of pods with an exclusive CPU; the others use the shared pool

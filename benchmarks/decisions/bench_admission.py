@@ -5,7 +5,7 @@ two reserved CPUs, static CPU and memory policies, and `restricted`. Ten Guarant
 one or four containers of 2 CPUs and 1 GiB each arrives.
 
 The time covers the pod list, hints, merge, allocation, node fit, and the fsynced write to tmpfs or disk. The model
-(`tests.policy.admission.reference_admission`) only decides and writes nothing.
+(`tests.policies.admission.reference_admission`) only decides and writes nothing.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
-from agent.model.machine import Machine, RawCPU, discover
-from agent.model.pod import Pod
-from agent.model.quantity import Quantity
-from agent.model.state import Epoch, State
-from agent.node.state.store import StateStore
-from agent.policy.grants import fresh
-from agent.policy.managers import ManagerConfig, Managers, start
-from agent.policy.node_fit import NodeCapacity
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.observation import DesiredPod, Observation
 from benchmarks.harness.disks import disks
 from benchmarks.harness.figure import Figure, Scale, milliseconds, repeated
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row
-from tests.policy.admission.reference_admission import ReferenceNode
-from tests.support.nodes import GIB, named
-from tests.support.pods import guaranteed
+from pinfold.checkpoints.store import StateStore
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Pod
+from pinfold.model.quantity import Quantity
+from pinfold.model.state import Epoch, State
+from pinfold.policies.grants import fresh
+from pinfold.policies.managers import ManagerConfig, Managers, start
+from pinfold.policies.node_fit import NodeCapacity
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.topology.machine import Machine, RawCPU, discover
+from tests.harness.nodes import GIB, named
+from tests.harness.pods import guaranteed
+from tests.policies.admission.reference_admission import ReferenceNode
 
 INITIAL_PODS = 10
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})

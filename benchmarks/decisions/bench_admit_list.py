@@ -6,16 +6,16 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-from agent.model.state import EMPTY_STATE
-from agent.policy.grants import fresh
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.observation import DesiredPod, Observation
 from benchmarks.decisions.bench_admission import ROOM, managers
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row
-from tests.support.nodes import named
-from tests.support.pods import app, guaranteed
+from pinfold.model.state import EMPTY_STATE
+from pinfold.policies.grants import fresh
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.observation import DesiredPod, Observation
+from tests.harness.nodes import named
+from tests.harness.pods import app, guaranteed
 
 
 def rows(scale: Scale) -> Iterator[Row]:

@@ -17,16 +17,16 @@ import random
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from agent.model.cpuset import CPUSet
-from agent.model.machine import CPUTopology, RawCPU, discover
-from agent.model.state import MemoryTable, NUMANodeState
-from agent.policy.topologymanager.hints import ProviderHints
-from agent.policy.topologymanager.merge import Merged, merge
-from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName
-from agent.policy.topologymanager.providers import cpu_hints, memory_hints
 from benchmarks.harness.figure import Figure, Scale, repeated
 from benchmarks.harness.row import Reference, Row, Target
-from tests.policy.topologymanager import reference_merge
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import MemoryTable, NUMANodeState
+from pinfold.policies.topologymanager.hints import ProviderHints
+from pinfold.policies.topologymanager.merge import Merged, merge
+from pinfold.policies.topologymanager.options import TopologyPolicy, TopologyPolicyName
+from pinfold.policies.topologymanager.providers import cpu_hints, memory_hints
+from pinfold.topology.machine import CPUTopology, RawCPU, discover
+from tests.policies.topologymanager import reference_merge
 
 GIB = 1 << 30
 LEAST_CPUS, LEAST_CPUS_PER_NODE = 128, 8

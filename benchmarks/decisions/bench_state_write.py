@@ -13,19 +13,19 @@ from datetime import UTC, datetime
 from itertools import cycle
 from pathlib import Path
 
-from agent.model.state import Epoch, State
-from agent.node.state.files import FileOps
-from agent.node.state.store import StateStore
-from agent.policy.grants import fresh
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.observation import DesiredPod, Observation
 from benchmarks.decisions.bench_admission import ROOM, managers
 from benchmarks.harness.disks import disks
 from benchmarks.harness.figure import Figure, Scale, repeated
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Row, Target
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.store import StateStore
+from pinfold.model.state import Epoch, State
+from pinfold.policies.grants import fresh
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.observation import DesiredPod, Observation
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
 
 EXCLUSIVE = 250  # the maximum number of pods with an exclusive CPU; they fit on 512 CPUs
 

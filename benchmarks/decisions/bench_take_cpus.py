@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import product
 
-from agent.model.cpuset import CPUSet
-from agent.model.machine import CPUTopology
-from agent.policy.cpumanager.assignment import PickOptions, take_cpus
 from benchmarks.harness.figure import Scale, repeated
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row
-from tests.policy.cpu_machines import regular
-from tests.policy.cpumanager.reference_take_cpus import reference_take_cpus
+from pinfold.model.cpuset import CPUSet
+from pinfold.policies.cpumanager.assignment import PickOptions, take_cpus
+from pinfold.topology.machine import CPUTopology
+from tests.policies.cpu_machines import regular
+from tests.policies.cpumanager.reference_take_cpus import reference_take_cpus
 
 WAYS = {
     "packed": PickOptions(),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from agent.policy.cpumanager.assignment import take_cpus
 from benchmarks.decisions.bench_admission import admit_pod, scene
 from benchmarks.decisions.bench_take_cpus import EMPTY, FRAGMENTED, WAYS, free_cpus, machine
 from benchmarks.harness.curve import Curve, Series
 from benchmarks.harness.figure import Scale, least_cpu
+from pinfold.policies.cpumanager.assignment import take_cpus
 
 SIZES = (16, 32, 64, 128, 256, 512, 1024)
 LEAST_FOR_TEN_PODS = 32  # CPUs; the ten initial pods use two each

@@ -11,16 +11,6 @@ from functools import partial
 from itertools import cycle
 from pathlib import Path
 
-from agent.formats.served.occupancy import OccupancyEncoder, encode_occupancy
-from agent.model.occupancy import Occupancy
-from agent.model.state import Epoch, State
-from agent.node.state.store import StateStore
-from agent.policy.grants import fresh
-from agent.policy.managers import Managers
-from agent.policy.node_fit import PodAmounts
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.observation import DesiredPod, Observation
 from benchmarks.daemon.big_node import prepared, process_id, resident_mib, until_ready
 from benchmarks.decisions.bench_admission import ROOM, managers, pod
 from benchmarks.decisions.bench_state_write import state_with_pods
@@ -29,7 +19,17 @@ from benchmarks.harness.disks import disks
 from benchmarks.harness.figure import Figure, Scale, least_cpu, repeated
 from benchmarks.harness.http2_load import measure
 from benchmarks.harness.problems import WrongResultError
-from tests.support.agents import Agent
+from pinfold.checkpoints.store import StateStore
+from pinfold.model.occupancy import Occupancy
+from pinfold.model.state import Epoch, State
+from pinfold.occupancy.formats.report import OccupancyEncoder, encode_occupancy
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.policies.grants import fresh
+from pinfold.policies.managers import Managers
+from pinfold.policies.node_fit import PodAmounts
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.observation import DesiredPod, Observation
+from tests.harness.agents import Agent
 
 SIZES = (10, 30, 100, 300, 1000)
 LIST = "/v1.PodResourcesLister/List"

@@ -12,7 +12,7 @@ import struct
 import time
 from pathlib import Path
 
-from tests.serve.raw_http2 import (
+from tests.support.servers.raw_http2 import (
     DATA,
     END_HEADERS,
     END_STREAM,

@@ -12,8 +12,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from agent.kube.access import create_tls_client_context
 from benchmarks.harness.problems import WrongResultError
+from pinfold.support.kube.access import create_tls_client_context
 
 _READ = 64 * 1024
 

@@ -11,8 +11,8 @@ from threading import Event, Thread
 from benchmarks.large_node import kernel
 from benchmarks.large_node.journal import Kind, record
 from benchmarks.large_node.options import Size
-from tests.node.machine.sysfs_tree import TreeMachine, regular, write_tree
-from tests.support.files import write_files
+from tests.harness.files import write_files
+from tests.topology.sysfs.sysfs_tree import TreeMachine, regular, write_tree
 
 _ROOT = Path(kernel.MACHINE)
 _FIRST_IRQ, _FIRST_SERVICE_PID, _FIRST_SHIM_PID = 30, 1000, 5000

@@ -10,8 +10,6 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
-from agent.serve.control_client import CONTROL_SOCKET, ControlClient
 from benchmarks.daemon.big_node import TIMEOUT_SECONDS, precise_cpu_ms, resident_mib, switches
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.large_node import kernel
@@ -21,6 +19,8 @@ from benchmarks.large_node.node import Node, running_agent, running_kubelet
 from benchmarks.large_node.options import Options
 from benchmarks.large_node.pods import INIT, Pod, burstable_pod, fractional_pod, pinned_pod
 from benchmarks.large_node.write_watch import applying_writes
+from pinfold.daemon.control.client import CONTROL_SOCKET, ControlClient
+from pinfold.model.cpuset import CPUSet
 
 USAGE = "usage.json"
 

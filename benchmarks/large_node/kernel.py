@@ -15,8 +15,8 @@ from functools import lru_cache
 from os import mkdir  # `launcher` replaces these two in `os`
 from os import open as open_descriptor
 
-from agent.model.cpuset import CPUSet
 from benchmarks.large_node.journal import Kind, record
+from pinfold.model.cpuset import CPUSet
 
 CGROUPS = "/sys/fs/cgroup"
 MACHINE = "/var/lib/machine"  # the agent's `node.root`

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from agent.proto import podresources_v1_pb2 as v1
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.large_node import kernel
 from benchmarks.large_node.journal import Kind, record
@@ -13,7 +12,8 @@ from benchmarks.large_node.options import Size
 from benchmarks.large_node.pod_api import PodAPI
 from benchmarks.large_node.pods import APP, INIT, NAMESPACE, Pod
 from benchmarks.large_node.runtime import Runtime
-from tests.serve.kubelets import Kubelet as PodResources
+from pinfold.proto import podresources_v1_pb2 as v1
+from tests.podresources.kubelets import Kubelet as PodResources
 
 _RETRY_SECONDS = 1.0  # a lower bound: a real kubelet retries at its next relist, or after a back-off of 10 s
 _ATTEMPTS = 60

@@ -10,9 +10,9 @@ import runpy
 from functools import lru_cache
 from typing import Any
 
-from agent.model.cpuset import CPUSet
 from benchmarks.large_node import kernel
 from benchmarks.large_node.journal import Kind, record
+from pinfold.model.cpuset import CPUSet
 
 PRELOAD_VARIABLE = "LARGE_NODE_PRELOAD"
 # A scan of the host's units reads the processes of each running service, so one service is enough to count the scans.

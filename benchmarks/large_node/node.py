@@ -17,7 +17,6 @@ from urllib.parse import urlsplit
 
 import yaml
 
-from agent.serve.control_client import CONTROL_SOCKET
 from benchmarks.daemon.big_node import TIMEOUT_SECONDS, precise_cpu_ms
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
@@ -30,10 +29,11 @@ from benchmarks.large_node.pod_api import PodAPI
 from benchmarks.large_node.pods import NODE, Pod
 from benchmarks.large_node.runtime import Runtime
 from benchmarks.large_node.systemd import Systemd
-from tests.kube.servers import certificate, served
-from tests.serve.kubelets import serving
-from tests.support.files import write_files
-from tests.support.waiting import wait_until
+from pinfold.daemon.control.client import CONTROL_SOCKET
+from tests.harness.files import write_files
+from tests.harness.waiting import wait_until
+from tests.podresources.kubelets import serving
+from tests.support.kube.servers import certificate, served
 
 _SERVICE_ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
 _POD_RESOURCES = Path("/var/lib/kubelet/pod-resources/kubelet.sock")

@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection
 
 from benchmarks.large_node.pods import NODE, Pod, encode_pod
-from tests.kube.servers import Answer, Asked
+from tests.support.kube.servers import Answer, Asked
 
 _KUBELET_CONFIG = {"cpuManagerPolicy": "none", "cgroupDriver": "systemd", "maxPods": 500, "kubeReserved": {"cpu": "1"}}
 _NODE = {

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from posixpath import dirname
 
-from agent.model.cpuset import CPUSet
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.large_node.journal import Activity, Entry, Kind
 from benchmarks.large_node.kernel import CGROUPS, effective_set
+from pinfold.model.cpuset import CPUSet
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,15 +11,15 @@ from pathlib import Path
 import grpc
 from google.protobuf.message import Message
 
-from agent.formats.protocols.nri import Event
-from agent.proto import cri_runtime_v1_pb2 as cri
-from agent.proto import nri_v1alpha1_pb2 as nri
-from agent.proto import ttrpc_pb2 as ttrpc
 from benchmarks.large_node import kernel
 from benchmarks.large_node.journal import Kind, record
 from benchmarks.large_node.pods import NAMESPACE, PAUSE, Pod
-from tests.node.nri_runtime import FakeRuntime
-from tests.support.grpc_servers import fake_grpc_server
+from pinfold.enforcement.formats.nri import Event
+from pinfold.proto import cri_runtime_v1_pb2 as cri
+from pinfold.proto import nri_v1alpha1_pb2 as nri
+from pinfold.proto import ttrpc_pb2 as ttrpc
+from tests.enforcement.runtime.nri_runtime import FakeRuntime
+from tests.harness.grpc_servers import fake_grpc_server
 
 _NRI_SOCKET, _CRI_SOCKET = Path("/run/nri/nri.sock"), Path("/run/containerd/containerd.sock")
 _TRANSIENT_UNITS = Path("/run/systemd/transient")

@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.large_node import kernel
 from benchmarks.large_node.journal import Activity, Kind, record
 from benchmarks.large_node.node import Node, running_node
 from benchmarks.large_node.options import Options, Phase, Variant
 from benchmarks.large_node.pods import APP, PINNED_CPUS, Pod, burstable_pod, fractional_pod, pinned_pod
+from pinfold.model.cpuset import CPUSet
 
 
 def run_scenario(options: Options, log: Path) -> None:

@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from agent.model.cpuset import CPUSet
 from benchmarks.large_node import kernel
 from benchmarks.large_node.journal import Kind, record
-from tests.node.cgroups.scripted_manager import Answer, ScriptedManager, nothing
+from pinfold.model.cpuset import CPUSet
+from tests.enforcement.cgroups.scripted_manager import Answer, ScriptedManager, nothing
 
 _SET_FILES = {"AllowedCPUs": kernel.CPUS, "AllowedMemoryNodes": kernel.MEMS}
 _INFINITY = (1 << 64) - 1

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.policy.cgroups.memory_holds import choose_held_limit
 from benchmarks.month.pods import APP, Kind, Pod, Size
 from benchmarks.month.replicas import Application, Replica
 from benchmarks.month.workload import DAY, MINUTE, choose_new_size
+from pinfold.enforcement.rules.memory_holds import choose_held_limit
 
 if TYPE_CHECKING:
     from benchmarks.month.cluster import Cluster

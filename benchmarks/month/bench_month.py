@@ -9,7 +9,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from agent.config.schema import Config
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.month.daily import daily_rows
@@ -17,6 +16,7 @@ from benchmarks.month.node import Node, read_guide_config
 from benchmarks.month.pods import Kind
 from benchmarks.month.tally import Tally
 from benchmarks.month.workload import FULL, MIXED, QUIET, Profile, Timeline, Workload
+from pinfold.config.schema import Config
 
 _MOST_ALERT_PERCENT = ((MIXED, 1), (QUIET, 1), (FULL, 5))
 _MOST_UNPINNED_PERCENT = 1

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from agent.config.schema import Config
 from benchmarks.month.autoscaler import Autoscaler, MemoryRules
 from benchmarks.month.cluster_node import SECOND, ClusterNode
 from benchmarks.month.node import NUMA_NODE, Node
 from benchmarks.month.pods import APP, Kind, Pod, Size, choose_sizes
 from benchmarks.month.replicas import Application, Budget, Replica
 from benchmarks.month.workload import MEAN_HOURS_TO_ROLLOUT, MINUTE, Profile, Timeline
+from pinfold.config.schema import Config
 
 NODES = 3
 _FRACTION_MILLIS = 1500  # in the template of a database that starts small

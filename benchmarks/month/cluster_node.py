@@ -7,18 +7,18 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.daemon.enforce.unplaced_pods import EvictionScheduler, build_eviction_rule
-from agent.formats.workloads.replicas import decode_replicas
-from agent.kube.evictor import EvictionResult, classify_status
-from agent.model.pod import Pod as AgentPod
-from agent.policy.dry_run.repeats import History
-from agent.policy.pods.replicas import ReplicaListing
-from agent.policy.pods.replicas import Workload as Controller
-from agent.serve.series import Counters
 from benchmarks.month.node import Condition, Node
 from benchmarks.month.pods import APP, Kind, Pod, Size
 from benchmarks.month.replicas import Budget, Replica
 from benchmarks.month.workload import DAY, MINUTE, Profile, Workload
+from pinfold.daemon.evictions.evictor import EvictionResult, classify_status
+from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler, build_eviction_rule
+from pinfold.explain.rules.repeats import History
+from pinfold.model.pod import Pod as AgentPod
+from pinfold.pods.formats.workloads.replicas import decode_replicas
+from pinfold.policies.pods.replicas import ReplicaListing
+from pinfold.policies.pods.replicas import Workload as Controller
+from pinfold.status.series import Counters
 
 if TYPE_CHECKING:
     from benchmarks.month.cluster import Cluster

@@ -12,8 +12,6 @@ from typing import Any
 
 import yaml
 
-from agent.config.kubelet.merged import _apply_merge_patch
-from agent.config.schema import Config
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.month.autoscaler import MemoryRules
@@ -22,6 +20,8 @@ from benchmarks.month.node import read_guide_values
 from benchmarks.month.pods import Kind
 from benchmarks.month.tally import Tally
 from benchmarks.month.workload import FULL, LARGE, MIXED, QUIET, Profile
+from pinfold.config.kubelet.merged import _apply_merge_patch
+from pinfold.config.schema import Config
 from tests.docs.pages import ROOT
 
 _FIRST_SEED = 201

@@ -12,34 +12,34 @@ from typing import Any
 
 import yaml
 
-from agent.config.schema import Config
-from agent.daemon.decide.rules import build_rules
-from agent.daemon.decide.state import Snapshot
-from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
-from agent.daemon.enforce.narrowing import Narrowing, NarrowingPass
-from agent.formats.workloads.node_pods import decode_node_pod
-from agent.kube.sources.listed_pods import _to_desired_pod
-from agent.model.cpuset import CPUSet
-from agent.model.machine import Machine
-from agent.model.pod import MEMORY
-from agent.model.state import EMPTY_STATE, ResizeState, State, nodes_of
-from agent.node.cgroups.enforcer import CgroupSnapshot
-from agent.node.cgroups.files import KernelCgroupFiles
-from agent.node.cgroups.v2 import CgroupV2
-from agent.node.state.mode import Mode
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
-from agent.policy.cgroups.settings import Observed
-from agent.policy.grants import fresh
-from agent.policy.memorymanager.shortage import CALM_SAMPLES, ByNode, Pool, Shortage, find_unused, update_shortages
-from agent.policy.node_fit import PodAmounts
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.holding import WAIT, container_start_delay_reason
-from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.reconcile.steady import UnchangedPodTracker
 from benchmarks.month.pages import NODE_MIB, count_free_mib, place_pages
 from benchmarks.month.pods import APP, GIB, Kind, Pod, Size
+from pinfold.checkpoints.mode import Mode
+from pinfold.config.schema import Config
+from pinfold.daemon.decide.rules import build_rules
+from pinfold.daemon.decide.state import Snapshot
+from pinfold.enforcement.cgroups.enforcer import CgroupSnapshot
+from pinfold.enforcement.cgroups.files import KernelCgroupFiles
+from pinfold.enforcement.cgroups.v2 import CgroupV2
+from pinfold.enforcement.narrowing import Narrowing, NarrowingPass
+from pinfold.enforcement.target import EnforcementTarget, compute_cgroup_intents
+from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup
+from pinfold.model.cgroup_settings import Observed
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import MEMORY
+from pinfold.model.state import EMPTY_STATE, ResizeState, State, nodes_of
+from pinfold.pods.formats.node_pods import decode_node_pod
+from pinfold.pods.sources.listed_pods import _to_desired_pod
+from pinfold.policies.grants import fresh
+from pinfold.policies.memorymanager.shortage import CALM_SAMPLES, ByNode, Pool, Shortage, find_unused, update_shortages
+from pinfold.policies.node_fit import PodAmounts
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.holding import WAIT, container_start_delay_reason
+from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.steady import UnchangedPodTracker
+from pinfold.topology.machine import Machine
 from tests.docs.pages import ROOT, fenced
-from tests.policy.cpu_machines import regular
+from tests.policies.cpu_machines import regular
 
 MACHINE = Machine(
     regular(64, sockets=2, numa=2, smt=2, cache_cores=8), {node: {MEMORY: NODE_MIB << 20} for node in (0, 1)}, {}

@@ -15,19 +15,19 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
-from agent.errors import AgentError
-from agent.model.cpuset import CPUSet
-from agent.model.state import CPUState, Grants
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.errors import CgroupBusyError
-from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
-from agent.policy.cgroups.intents import CgroupOptions, Intents, intent
-from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
-from agent.policy.cgroups.pins import pins, pins_of
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.errors import CgroupBusyError
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from pinfold.enforcement.rules.intents import CgroupOptions, Intents, intent
+from pinfold.enforcement.rules.pins import pins, pins_of
+from pinfold.errors import AgentError
+from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import CPUState, Grants
+from pinfold.pins.exec_cgroups import ExecCgroups
 
 LIMIT_MS = 100.0
 

@@ -16,9 +16,9 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Reference, Row
 from tests.daemon.gated_node import gated_node
-from tests.node.cgroups.containerd import Containerd, private_containerd
-from tests.support.ports import reserve_port
-from tests.support.scraping import samples
+from tests.enforcement.runtime.containerd import Containerd, private_containerd
+from tests.harness.ports import reserve_port
+from tests.harness.scraping import samples
 
 BLOCKS = 3  # alternate between runs with and without the gate, so that other load affects both equally
 

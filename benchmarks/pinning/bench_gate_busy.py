@@ -16,23 +16,23 @@ from pathlib import Path, PurePosixPath
 import pytest
 import yaml
 
-from agent.model.cpuset import CPUSet
-from agent.model.quantity import Quantity
-from agent.node.cgroups.hierarchy import Hierarchy
-from agent.policy.cgroups.settings import Settings, shares_of
-from agent.proto import nri_v1alpha1_pb2 as nri
 from benchmarks.daemon.big_node import process_id
 from benchmarks.harness.figure import Figure, Scale, milliseconds
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import CannotRunError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.kube.servers import pod
-from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
-from tests.node.nri_runtime import FakeRuntime
-from tests.support.agents import Agent, launched
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy
+from pinfold.model.cgroup_settings import Settings, shares_of
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.quantity import Quantity
+from pinfold.proto import nri_v1alpha1_pb2 as nri
+from tests.enforcement.cgroups.cgroup_parent import join, need_cpus, real_parent
+from tests.enforcement.runtime.nri_runtime import FakeRuntime
+from tests.harness.agents import Agent, launched
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.support.kube.servers import pod
 
 SHARED, EXCLUSIVE = CPUSet.parse("0"), CPUSet.parse("1")
 OTHER_PODS = 30

@@ -17,17 +17,17 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
-from agent.proto import nri_v1alpha1_pb2 as nri
 from benchmarks.harness.figure import Figure, Scale, milliseconds
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.kube.servers import pod
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.node.nri_runtime import FakeRuntime
-from tests.support.agents import Agent, launched
-from tests.support.ports import reserve_port
+from pinfold.model.cpuset import CPUSet
+from pinfold.proto import nri_v1alpha1_pb2 as nri
+from tests.enforcement.runtime.nri_runtime import FakeRuntime
+from tests.harness.agents import Agent, launched
+from tests.harness.ports import reserve_port
+from tests.support.kube.servers import pod
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 _OTHER_PODS, _PAUSE_SECONDS = 60, 0.04
 
@@ -95,7 +95,7 @@ def rows(scale: Scale) -> Iterator[Row]:
             command = [
                 sys.executable,
                 "-m",
-                "agent",
+                "pinfold",
                 "explain",
                 f"--socket={name}/control.sock",
                 f"{name}/workloads.yaml",

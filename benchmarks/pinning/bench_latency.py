@@ -19,19 +19,19 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.machine.processes import Process
-from agent.policy.cgroups.settings import Settings
-from agent.serve.control_client import PREPARE, ExecGrant, ExecRequest
 from benchmarks.daemon.big_node import process_id
 from benchmarks.harness.curve import Curve, Series
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Row, Target
 from benchmarks.pinning import latency_probe
-from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
-from tests.support.agents import Agent, pod_text, running
+from pinfold.daemon.control.client import PREPARE, ExecGrant, ExecRequest
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy
+from pinfold.enforcement.processes import Process
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
+from tests.enforcement.cgroups.cgroup_parent import join, need_cpus, real_parent
+from tests.harness.agents import Agent, pod_text, running
 
 
 @dataclass(frozen=True, slots=True)

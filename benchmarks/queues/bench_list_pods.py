@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from agent.accountant.client import QueueClient, QueueRequestError, QueueServerError, ServerAddress
-from agent.accountant.kind_watch import KINDS, POD
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError
 from benchmarks.harness.row import Row, Target
 from benchmarks.queues.bench_queue_server import NODES, cluster
+from pinfold.parts.queues.accountant.client import QueueClient, QueueRequestError, QueueServerError, ServerAddress
+from pinfold.parts.queues.accountant.kind_watch import KINDS, POD
 
 PODS, QUICK_PODS = 50_000, 1_000
 LIMIT_MIB = 400.0
@@ -138,7 +138,7 @@ def peak(directory: Path, url: str, count: int) -> float:
     config = directory / "config.yaml"
     section = {"apiserver": True, "socket": str(socket), "api": {"port": 0}}
     config.write_text(json.dumps({"sources": {"apiserver": {"url": url}}, "queues": section}))
-    command = [sys.executable, "-m", "agent", "queues", "serve", "--config", str(config)]
+    command = [sys.executable, "-m", "pinfold", "queues", "serve", "--config", str(config)]
     process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
     client, end = QueueClient(ServerAddress(str(socket))), time.monotonic() + _TIMEOUT_SECONDS
     try:

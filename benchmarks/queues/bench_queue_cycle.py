@@ -9,17 +9,17 @@ import time
 from collections.abc import Iterator, Sequence
 from random import Random
 
-from agent.model.queue import UNLIMITED, Queue, ResourceQuantities
-from agent.queues.rules.options import QueueOptions
-from agent.queues.rules.quantities import summed
-from agent.queues.rules.tree import build
-from agent.queues.scheduler.jobs import Job
-from agent.queues.scheduler.room import JobPod
-from agent.queues.scheduler.simulation import simulate
-from agent.queues.scheduler.snapshot import free_room
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row
+from pinfold.model.queue import UNLIMITED, Queue, ResourceQuantities
+from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.rules.quantities import summed
+from pinfold.parts.queues.rules.tree import build
+from pinfold.parts.queues.simulator.jobs import Job
+from pinfold.parts.queues.simulator.room import JobPod
+from pinfold.parts.queues.simulator.simulation import simulate
+from pinfold.parts.queues.simulator.snapshot import free_room
 
 
 def rows(scale: Scale) -> Iterator[Row]:

@@ -31,12 +31,12 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from agent.accountant.client import QueueClient, ServerAddress
-from agent.accountant.webhook import PATH
-from agent.formats.served.occupancy import SCHEMA
 from benchmarks.daemon.big_node import cpu_ms
 from benchmarks.harness.https_load import posts
-from tests.support.ports import reserve_port
+from pinfold.occupancy.formats.report import SCHEMA
+from pinfold.parts.queues.accountant.client import QueueClient, ServerAddress
+from pinfold.parts.queues.accountant.webhook import PATH
+from tests.harness.ports import reserve_port
 
 QUEUES, NODES, PODS_PER_NODE = 1000, 2000, 25
 EPOCH = "000000000001-" + "0" * 16
@@ -179,7 +179,7 @@ def serving(directory: Path, *, ledger: bool) -> Iterator[Server]:
         "api": {"port": 0},
     }
     (directory / "config.yaml").write_text(json.dumps({"queues": section}))
-    command = [sys.executable, "-m", "agent", "queues", "serve", "--config", str(directory / "config.yaml")]
+    command = [sys.executable, "-m", "pinfold", "queues", "serve", "--config", str(directory / "config.yaml")]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     try:

@@ -23,28 +23,28 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from itertools import count, cycle
 
-from agent.formats.queues.queue_objects import QueueObjects
-from agent.formats.workloads.pods import decode_pod
-from agent.model.pod import Pod
-from agent.model.quantity import Quantity
-from agent.model.queue import QUEUE_LABEL, UNLIMITED, ClusterNode, PodGroup, Queue, QueueShare, ResourceQuantities
-from agent.model.state import Epoch
-from agent.queues.accounting.accountant import Accountant, AccountantOptions
-from agent.queues.accounting.known_objects import compare as compare_objects
-from agent.queues.accounting.ledger import Ledger, LedgerOptions, Reservation, admit
-from agent.queues.accounting.node_report import NodeReport, ReportedPod
-from agent.queues.accounting.queue_status import accounted_charge
-from agent.queues.accounting.sources import Accounting, Taken
-from agent.queues.accounting.view import capture
-from agent.queues.rules.charge import NANO, PodCharge, QueueAmounts
-from agent.queues.rules.fair_share import divide_cluster
-from agent.queues.rules.options import QueueOptions
-from agent.queues.rules.order import Contender, compare
-from agent.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, reclaimable
-from agent.queues.rules.resize_admission import CPUMemory, ResizeOptions, decide_resize
-from agent.queues.rules.tree import build
-from agent.queues.rules.workloads import Directory
-from tests.queues.reference import reference_fair_shares, reference_reclaimable
+from pinfold.model.pod import Pod
+from pinfold.model.quantity import Quantity
+from pinfold.model.queue import QUEUE_LABEL, UNLIMITED, ClusterNode, PodGroup, Queue, QueueShare, ResourceQuantities
+from pinfold.model.state import Epoch
+from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
+from pinfold.parts.queues.accounting.known_objects import compare as compare_objects
+from pinfold.parts.queues.accounting.ledger import Ledger, LedgerOptions, Reservation, admit
+from pinfold.parts.queues.accounting.node_report import NodeReport, ReportedPod
+from pinfold.parts.queues.accounting.queue_status import accounted_charge
+from pinfold.parts.queues.accounting.sources import Accounting, Taken
+from pinfold.parts.queues.accounting.view import capture
+from pinfold.parts.queues.formats.queue_objects import QueueObjects
+from pinfold.parts.queues.rules.charge import NANO, PodCharge, QueueAmounts
+from pinfold.parts.queues.rules.fair_share import divide_cluster
+from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.rules.order import Contender, compare
+from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, reclaimable
+from pinfold.parts.queues.rules.resize_admission import CPUMemory, ResizeOptions, decide_resize
+from pinfold.parts.queues.rules.tree import build
+from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.pods.formats.pods import decode_pod
+from tests.parts.queues.rules.reference import reference_fair_shares, reference_reclaimable
 
 NO_LIMIT = ResourceQuantities(UNLIMITED, UNLIMITED, UNLIMITED)
 EPOCH = Epoch(1, "0" * 16)

@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 
-from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.accountant.service import AccountantService
-from agent.formats.queues.queue_objects import QueueObjects, decode_objects
-from agent.formats.workloads.pods import decode_pod
-from agent.queues.accounting.accountant import AccountantOptions
-from agent.queues.accounting.node_report import NodeReport
-from agent.queues.rules.fair_share import divide_cluster
-from agent.queues.rules.options import QueueOptions
-from agent.queues.rules.tree import build
-from agent.serve.series import Counters
 from benchmarks.harness.curve import Curve, Series
 from benchmarks.harness.figure import Scale, least_cpu
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.queues.bench_queues import flat_group
-from tests.accountant import clusters as accountants
+from pinfold.parts.queues.accountant.metrics import QUEUE_SERIES, QueueMetrics
+from pinfold.parts.queues.accountant.service import AccountantService
+from pinfold.parts.queues.accounting.accountant import AccountantOptions
+from pinfold.parts.queues.accounting.node_report import NodeReport
+from pinfold.parts.queues.formats.queue_objects import QueueObjects, decode_objects
+from pinfold.parts.queues.rules.fair_share import divide_cluster
+from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.rules.tree import build
+from pinfold.pods.formats.pods import decode_pod
+from pinfold.status.series import Counters
+from tests.parts.queues.accountant import clusters as accountants
 
 SIZES = (10, 30, 100, 300, 1000, 3000, 10_000)
 PODS_PER_QUEUE, PODS_PER_NODE = 5, 25

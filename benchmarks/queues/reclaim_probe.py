@@ -17,13 +17,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent.formats.queues.queue_objects import QueueObjects
-from agent.policy.reconcile.observation import Observation
-from agent.queues.host.reclaim import decide_evictions
-from agent.queues.host.trial import QueueInputs, Trial
 from benchmarks.harness.disks import disks
-from tests.daemon.queued_host import LABEL, QueuedHost, queue
-from tests.node.machine.sysfs_tree import regular, write_tree
+from pinfold.parts.queues.formats.queue_objects import QueueObjects
+from pinfold.parts.teams.rules.reclaim import decide_evictions
+from pinfold.parts.teams.rules.trial import QueueInputs, Trial
+from pinfold.reconcile.observation import Observation
+from tests.parts.teams.queued_host import LABEL, QueuedHost, queue
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 _MARKED = "preemptible"
 _NO_UID = {"uid": None}  # as in most manifests

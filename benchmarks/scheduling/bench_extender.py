@@ -20,19 +20,19 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from agent.formats.workloads.node_pods import decode_node_pod
-from agent.kube.access import AccessError, ConnectionSettings
-from agent.kube.client import HTTPClient
-from agent.policy.allocation.scopes import admit
-from agent.policy.reconcile.observation import DesiredPod
 from benchmarks.daemon.big_node import precise_cpu_ms, resident_mib
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.scheduling.placement.nodes import NodeSettings, SimulatedAgent
-from tests.kube.servers import Answer, Asked, served, write_kubeconfig
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from pinfold.pods.formats.node_pods import decode_node_pod
+from pinfold.policies.allocation.scopes import admit
+from pinfold.reconcile.observation import DesiredPod
+from pinfold.support.kube.access import AccessError, ConnectionSettings
+from pinfold.support.kube.client import HTTPClient
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.support.kube.servers import Answer, Asked, served, write_kubeconfig
 
 _PODS_PER_NODE, _LAYOUTS, _ROUNDS = 30, 200, 5
 _SIZES = (1, 2, 2, 4, 4, 4, 6, 8, 12)
@@ -154,7 +154,7 @@ def rows(scale: Scale) -> Iterator[Row]:
     api, port, pods, draw = _APIServer(scale.pick(5000, 20)), reserve_port(), scale.pick(60, 2), random.Random(1)
     extender, per_pod, baseline = HTTPClient(ConnectionSettings(f"http://127.0.0.1:{port}")), [], []
     with served(api.answer, keep_alive=True) as server, TemporaryDirectory() as directory:
-        command = [sys.executable, "-m", "agent", "scheduler-extender", f"--port={port}"]
+        command = [sys.executable, "-m", "pinfold", "scheduler-extender", f"--port={port}"]
         environment = {**os.environ, "KUBECONFIG": str(write_kubeconfig(Path(directory), server.url))}
         with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as process:
             try:

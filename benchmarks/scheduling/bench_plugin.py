@@ -17,17 +17,17 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from agent.formats.served.heartbeat import Heartbeat
-from agent.policy.managers import start
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
-from tests.fleet.agents import Worker, agent_pod
-from tests.kubectl.api_server import APIServer, User, user_of
-from tests.policy.cpu_machines import regular
-from tests.support.agents import pod_text
-from tests.support.nodes import named, node
-from tests.support.pods import guaranteed
+from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.policies.managers import start
+from tests.harness.agents import pod_text
+from tests.harness.nodes import named, node
+from tests.harness.pods import guaranteed
+from tests.occupancy.cluster.agents import Worker, agent_pod
+from tests.policies.cpu_machines import regular
+from tests.tools.kubectl.api_server import APIServer, User, user_of
 
 LIMIT_MS = 10_000.0
 

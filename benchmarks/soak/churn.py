@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from agent.model.pod import QOSClass
 from benchmarks.soak.neighbours import DEVICE, Neighbours
 from benchmarks.soak.runtime import Runtime
 from benchmarks.soak.troubles import DISK_TROUBLES, Troubles
-from tests.kube.servers import pod
-from tests.support.agents import Agent, pod_text
+from pinfold.model.pod import QOSClass
+from tests.harness.agents import Agent, pod_text
+from tests.support.kube.servers import pod
 
 MOST_PODS = 25  # per pod source
 _TOO_MANY_CPUS = "9000"
@@ -280,7 +280,7 @@ class Churn:
             return False
         name = self.rng.choice(list(self._manifests))
         command = [
-            *(sys.executable, "-m", "agent", "exec", "--socket", str(self.agent.directory / "control.sock")),
+            *(sys.executable, "-m", "pinfold", "exec", "--socket", str(self.agent.directory / "control.sock")),
             *(name, "main", "--", "sleep", "30"),
         ]
         quiet = subprocess.DEVNULL

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import grpc
 
-from agent.errors import AgentError
-from agent.proto.node_v1_pb2 import WatchOccupancyRequest, WatchRequest
-from agent.proto.node_v1_pb2_grpc import NodeStub
-from agent.serve.control_client import ControlClient
-from tests.serve.clients import channel, client, names
-from tests.serve.raw_http2 import RawClient
+from pinfold.daemon.control.client import ControlClient
+from pinfold.errors import AgentError
+from pinfold.proto.node_v1_pb2 import WatchOccupancyRequest, WatchRequest
+from pinfold.proto.node_v1_pb2_grpc import NodeStub
+from tests.support.servers.clients import channel, client, names
+from tests.support.servers.raw_http2 import RawClient
 
 _LIST = "/v1.PodResourcesLister/List"
 _HANGING = 24  # concurrent stalled connections

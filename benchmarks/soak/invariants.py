@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.model.cpuset import CPUSet
-from agent.model.state import State
-from agent.policy.managers import Managers
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import State
+from pinfold.policies.managers import Managers
 
 
 def broken(state: State, managers: Managers) -> Iterator[str]:

@@ -6,10 +6,10 @@ import random
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 
-from agent.model.cpuset import CPUSet, NodeMask
-from agent.node.cgroups.errors import CgroupGoneError
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
-from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
+from pinfold.enforcement.cgroups.errors import CgroupGoneError
+from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
+from pinfold.model.cgroup_settings import EVERY_SETTING, Observed, Settings
+from pinfold.model.cpuset import CPUSet, NodeMask
 
 
 class MemoryGroups:

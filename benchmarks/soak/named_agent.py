@@ -14,8 +14,8 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from agent.cli import main
 from benchmarks.soak.troubles import TROUBLES, install_fault_injection
+from pinfold.commands.cli import main
 
 BLOCKS_FILE = "PINFOLD_SOAK_BLOCKS_FILE"  # environment variable: the file to which the block count is written
 _COMM_LENGTH = 15  # TASK_COMM_LEN minus the terminating NUL

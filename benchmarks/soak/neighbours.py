@@ -15,13 +15,13 @@ import yaml
 
 from benchmarks.harness.problems import CannotRunError
 from benchmarks.soak.api_server import Pods, api_server
-from tests.accountant.clusters import node, pod_group, queue
-from tests.kube.sources.pods_service import Kubelet as PodsKubelet
-from tests.kube.sources.pods_service import serving as serving_pods
-from tests.serve.kubelets import Kubelet, device, holding
-from tests.serve.kubelets import serving as serving_resources
-from tests.support.certificates import make_ca, make_pair
-from tests.support.ports import reserve_port
+from tests.harness.certificates import make_ca, make_pair
+from tests.harness.ports import reserve_port
+from tests.parts.queues.accountant.clusters import node, pod_group, queue
+from tests.podresources.kubelets import Kubelet, device, holding
+from tests.podresources.kubelets import serving as serving_resources
+from tests.pods.sources.pods_service import Kubelet as PodsKubelet
+from tests.pods.sources.pods_service import serving as serving_pods
 
 DEVICE = "example.com/device"
 
@@ -148,7 +148,7 @@ class Neighbours:
         path = self.directory / "accountant.yaml"
         path.write_text(yaml.safe_dump({"queues": section}))
         with (self.directory / "accountant.log").open("ab") as log:
-            command = [sys.executable, "-m", "agent", "queues", "serve", "--config", str(path)]
+            command = [sys.executable, "-m", "pinfold", "queues", "serve", "--config", str(path)]
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.accountant = process
         try:

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from agent.errors import AgentError
 from benchmarks.daemon.big_node import process_id, process_of
 from benchmarks.daemon.service_unit import environment
 from benchmarks.harness.machine import MachineNote
@@ -29,8 +28,9 @@ from benchmarks.soak.result import Part
 from benchmarks.soak.runtime import Runtime, runtime
 from benchmarks.soak.samples import Series, busy, cost
 from benchmarks.soak.troubles import TROUBLES, troubles
-from tests.support.agents import TWO_SOCKETS, Agent
-from tests.support.ports import reserve_port
+from pinfold.errors import AgentError
+from tests.harness.agents import TWO_SOCKETS, Agent
+from tests.harness.ports import reserve_port
 
 _KILLING = 0.2  # the fraction of the time in which the agent is killed repeatedly; no trends are fitted then
 # One-time growth is not a leak: buffers for watchers, queued Events, and the peak of the C heap. Nearly all of it

@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
 
-from agent.errors import AgentError
-from agent.model.pod import QOSClass
-from agent.node.cgroups.errors import OutsideParentError
-from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
-from agent.policy.cgroups.names import Driver
-from agent.policy.cgroups.settings import Settings
-from tests.node.cgroups.cgroup_parent import remove_with_tasks
-from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
+from pinfold.enforcement.cgroups.errors import OutsideParentError
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from pinfold.errors import AgentError
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.pod import QOSClass
+from tests.enforcement.cgroups.cgroup_parent import remove_with_tasks
+from tests.harness.cgroup_paths import pod_cgroup, qos_cgroup
 
 _ROOT = Path("/sys/fs/cgroup")
 

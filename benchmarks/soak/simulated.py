@@ -23,34 +23,6 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from agent.daemon.connections import LoopInputs, LoopOutputs
-from agent.daemon.decide.state import LoopOptions, NodeRules, StateManager
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.inbox import ChangedInput, Inbox
-from agent.daemon.initial_state import load_saved_state
-from agent.daemon.loop import Daemon
-from agent.daemon.observe.observer import PodSources
-from agent.daemon.publish.publisher import Publisher
-from agent.daemon.publish.report import Reporter
-from agent.formats.served.podresources import Answers
-from agent.kube.access import ConnectionSettings
-from agent.kube.client import HTTPClient
-from agent.kube.events import EventWriter
-from agent.kube.sources.source import SourceView
-from agent.model.cpuset import CPUSet
-from agent.model.occupancy import Occupancy
-from agent.model.pod import Pod
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.state.decision_log import DecisionLog
-from agent.node.state.kubelet_files import KubeletFiles
-from agent.node.state.store import StateStore
-from agent.policy.occupancy import NodeIdentity
-from agent.policy.reconcile.observation import DesiredPod
-from agent.serve.health import HealthChecks
-from agent.serve.metrics import NodeCollector, NodeMetricsInput
-from agent.serve.node_service import NodeFeed
-from agent.serve.node_view import NodeSnapshots
-from agent.serve.series import Counters
 from benchmarks.daemon.big_node import resident_mib
 from benchmarks.harness.machine import MachineNote
 from benchmarks.soak.descriptors import DescriptorCounts, count_descriptors
@@ -59,9 +31,37 @@ from benchmarks.soak.log_lines import LogKind
 from benchmarks.soak.memory_groups import MemoryGroups
 from benchmarks.soak.result import Part
 from benchmarks.soak.trend import HOUR, Trend, trend
-from tests.policy.nodes import machine, managers, pod
-from tests.support.agents import pod_text
-from tests.support.state_managers import rules
+from pinfold.checkpoints.kubelet_copies import KubeletFiles
+from pinfold.checkpoints.store import StateStore
+from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.daemon.decide.state import LoopOptions, NodeRules, StateManager
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.inbox import ChangedInput, Inbox
+from pinfold.daemon.initial_state import load_saved_state
+from pinfold.daemon.loop import Daemon
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.daemon.publish.decision_log import DecisionLog
+from pinfold.daemon.publish.event_writer import EventWriter
+from pinfold.daemon.publish.publisher import Publisher
+from pinfold.daemon.publish.report import Reporter
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import Occupancy
+from pinfold.model.pod import Pod
+from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.podresources.encoding import Answers
+from pinfold.pods.sources.source import SourceView
+from pinfold.reconcile.observation import DesiredPod
+from pinfold.status.metrics import NodeCollector, NodeMetricsInput
+from pinfold.status.node_service import NodeFeed
+from pinfold.status.node_view import NodeSnapshots
+from pinfold.status.series import Counters
+from pinfold.support.kube.access import ConnectionSettings
+from pinfold.support.kube.client import HTTPClient
+from pinfold.support.servers.health import HealthChecks
+from tests.harness.agents import pod_text
+from tests.harness.state_managers import rules
+from tests.policies.nodes import machine, managers, pod
 
 _BEGIN = 1_700_000_000.0  # an arbitrary Unix time
 _RESTARTING = 1 / 3  # of the time

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from agent.daemon import run as assembly
-from agent.node.state.files import FileOps
-from agent.node.state.store import StateStore
-from tests.support.faults import StruckOps
-from tests.support.faulty_agent import as_told
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.store import StateStore
+from pinfold.startup import run as assembly
+from tests.harness.faults import StruckOps
+from tests.harness.faulty_agent import as_told
 
 TROUBLES = "PINFOLD_SOAK_TROUBLES"  # environment variable: the fault directory
 DISK_TROUBLES = ("disk is full", "disk is read-only", "disk hangs", "disk fails", "state directory is gone")

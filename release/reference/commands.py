@@ -11,8 +11,8 @@ from pathlib import Path
 
 import click
 
-from agent.cli import COMMANDS_BY_TASK, cli
-from agent.kubectl.cli import cli as plugin
+from pinfold.commands.cli import COMMANDS_BY_TASK, cli
+from pinfold.commands.kubectl import cli as plugin
 from release.reference.markdown import blocks, fenced, link_pages, one_line, table
 
 _SUFFIX = re.compile(r"(?:^| {2})\[((?:(?!\] +\[).)+)\]$")  # click's "  [default: 5; required]"

@@ -1,4 +1,4 @@
-"""The JSON Schema of the configuration file, with the descriptions from the docstrings of `agent.config.schema`."""
+"""The JSON Schema of the configuration file, with the descriptions from the docstrings of `pinfold.config.schema`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import inspect
 from itertools import pairwise
 from typing import Any
 
-from agent.config import schema as models
-from agent.policy.topologymanager.options import TopologyScope
+from pinfold.config import schema as models
+from pinfold.policies.topologymanager.options import TopologyScope
 from release.reference.markdown import one_line
 
 Schema = dict[str, Any]
@@ -30,7 +30,7 @@ def config_schema() -> Schema:
             owners = (each.__name__ for each in model.__mro__)
             text = next((docstrings[owner, key] for owner in owners if (owner, key) in docstrings), "")
             if not text and not section_name(field):
-                raise ValueError(f"{name}.{key} has no docstring in agent/config/schema.py")
+                raise ValueError(f"{name}.{key} has no docstring in agent/pinfold/config/schema.py")
             field["description"] = one_line(text or sections[section_name(field)]["description"])
             if section_name(field) and field.get("default"):
                 field["default"] = {}  # the section's keys have their own defaults

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from agent.config.schema import Config, Section
-from agent.daemon.decide.rules import is_reloadable
+from pinfold.config.schema import Config, Section
+from pinfold.daemon.decide.rules import is_reloadable
 from release.reference.config_schema import config_schema
 from release.reference.markdown import blocks, fold_repeated_keys, link_pages, table
 from release.reference.schema_rows import Row, literal, rows

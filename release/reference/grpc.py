@@ -14,7 +14,7 @@ from google.protobuf.descriptor_pb2 import (
     ServiceDescriptorProto,
 )
 
-from agent.proto.generate import run_protoc
+from pinfold.proto.generate import run_protoc
 from release.reference import ROOT
 from release.reference.markdown import blocks, link_pages, table
 
@@ -35,7 +35,7 @@ def queue_regions() -> dict[str, str]:
 def _compile(name: str) -> FileDescriptorProto:
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory) / "descriptors"
-        run_protoc([ROOT / "agent/proto" / name], "--include_source_info", f"--descriptor_set_out={output}")
+        run_protoc([ROOT / "agent/pinfold/proto" / name], "--include_source_info", f"--descriptor_set_out={output}")
         return FileDescriptorSet.FromString(output.read_bytes()).file[0]
 
 

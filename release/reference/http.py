@@ -6,11 +6,11 @@ import json
 from contextlib import closing
 from urllib.parse import parse_qsl
 
-from agent.accountant.api import QueueAPI
-from agent.accountant.metrics import QUEUE_SERIES
-from agent.accountant.queries import QueueQueries
-from agent.serve.routes import Request
-from agent.serve.series import Counters
+from pinfold.parts.queues.accountant.api import QueueAPI
+from pinfold.parts.queues.accountant.metrics import QUEUE_SERIES
+from pinfold.parts.queues.accountant.queries import QueueQueries
+from pinfold.status.series import Counters
+from pinfold.support.servers.routes import Request
 from release.reference import samples
 from release.reference.markdown import blocks, fenced
 

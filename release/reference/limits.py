@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
-from agent.accountant import grpc as queue_grpc
-from agent.accountant import object_files
-from agent.accountant.api import MAX_RELEASE_BYTES
-from agent.accountant.server import API_LIMITS
-from agent.accountant.webhook import LARGE_REVIEW_BYTES, WEBHOOK_LIMITS
-from agent.commands import pods as pod_files
-from agent.config import yaml_file
-from agent.formats.parsing import documents
-from agent.formats.protocols import admission_review, nri
-from agent.formats.queues import workload_manifests
-from agent.formats.stored import state
-from agent.formats.stored.kubelet_files import checksum
-from agent.formats.workloads import manifests
-from agent.kube import events, objects
-from agent.kube.sources import apiserver, kubelet, listed_pods, pods_api
-from agent.kube.sources import manifests as manifest_source
-from agent.model import cpuset, quantity
-from agent.node.machine import capture
-from agent.policy.admission import explain
-from agent.queues.accounting import ledger, node_report, what_if
-from agent.replay import runner
-from agent.serve import connections, control, node_service, podresources
-from agent.serve.http import HTTPLimits
+from pinfold.checkpoints.formats import state
+from pinfold.checkpoints.formats.kubelet import checksum
+from pinfold.commands import pods as pod_files
+from pinfold.config import yaml_file
+from pinfold.daemon.control import server as control
+from pinfold.daemon.publish import event_writer as events
+from pinfold.enforcement.formats import nri
+from pinfold.explain.rules import details as explain
+from pinfold.model import cpuset, quantity
+from pinfold.parts.queues.accountant import grpc as queue_grpc
+from pinfold.parts.queues.accountant import object_files
+from pinfold.parts.queues.accountant.api import MAX_RELEASE_BYTES
+from pinfold.parts.queues.accountant.server import API_LIMITS
+from pinfold.parts.queues.accountant.webhook import LARGE_REVIEW_BYTES, WEBHOOK_LIMITS
+from pinfold.parts.queues.accounting import ledger, node_report, what_if
+from pinfold.parts.queues.formats import admission_review, workload_manifests
+from pinfold.podresources import server as podresources
+from pinfold.pods.formats import manifests
+from pinfold.pods.sources import apiserver, kubelet, listed_pods, pods_api
+from pinfold.pods.sources import manifests as manifest_source
+from pinfold.status import node_service
+from pinfold.support.kube import objects
+from pinfold.support.parsing import documents
+from pinfold.support.servers import connections
+from pinfold.support.servers.http import HTTPLimits
+from pinfold.tools.replay import runner
+from pinfold.topology.sysfs import capture
 from release.reference.markdown import table
 
 Limit = tuple[str, int | str, str]  # name, value, what happens when it is exceeded

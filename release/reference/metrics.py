@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 import yaml
 from prometheus_client import ProcessCollector
 
-from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.extender.cluster import LiveCluster
-from agent.extender.metrics import ExtenderMetrics
-from agent.kube.access import ConnectionSettings
-from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics
-from agent.serve.podresources import PodResourcesCallLabels
-from agent.serve.series import Counters
+from pinfold.parts.queues.accountant.metrics import QUEUE_SERIES, QueueMetrics
+from pinfold.parts.scheduler.cluster import LiveCluster
+from pinfold.parts.scheduler.metrics import ExtenderMetrics
+from pinfold.podresources.server import PodResourcesCallLabels
+from pinfold.status.metrics import NodeCollector, NodeMetricsInput, format_metrics
+from pinfold.status.series import Counters
+from pinfold.support.kube.access import ConnectionSettings
 from release.reference import DOCS, samples
 from release.reference.markdown import code_list, table
 

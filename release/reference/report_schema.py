@@ -1,15 +1,15 @@
-"""The JSON Schema of the occupancy report that `agent.formats.served.occupancy` encodes."""
+"""The JSON Schema of the occupancy report that `pinfold.occupancy.formats.report` encodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from agent.config.schema import POLICIES
-from agent.formats.served.occupancy import PENDING_SCHEMA, SCHEMA
-from agent.model.pod import ContainerKind, QOSClass
-from agent.model.state import PodPhase, ResizeState
-from agent.policy.shortage import REASONS
-from agent.policy.topologymanager.options import TopologyScope
+from pinfold.config.schema import POLICIES
+from pinfold.model.pod import ContainerKind, QOSClass
+from pinfold.model.state import PodPhase, ResizeState
+from pinfold.occupancy.formats.report import PENDING_SCHEMA, SCHEMA
+from pinfold.occupancy.rules.shortage import REASONS
+from pinfold.policies.topologymanager.options import TopologyScope
 from release.reference.config_schema import DIALECT, Schema
 from release.reference.markdown import code_list
 

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from agent.accountant.object_files import read_objects
-from agent.accountant.service import AccountantService
-from agent.config.schema import Config
-from agent.daemon.decide.rules import build_local_rules
-from agent.formats.queues.queue_objects import decode_objects
-from agent.formats.workloads.manifests import decode_manifests
-from agent.model.occupancy import Occupancy
-from agent.model.state import Epoch, State
-from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
-from agent.policy.grants import fresh
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.queues.accounting.accountant import AccountantOptions
-from agent.queues.accounting.ledger import LedgerOptions
-from agent.queues.accounting.node_report import report_of_occupancy
-from agent.serve.node_view import NodeView
+from pinfold.config.schema import Config
+from pinfold.daemon.decide.rules import build_local_rules
+from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, NodeVerification
+from pinfold.model.occupancy import Occupancy
+from pinfold.model.state import Epoch, State
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.parts.queues.accountant.object_files import read_objects
+from pinfold.parts.queues.accountant.service import AccountantService
+from pinfold.parts.queues.accounting.accountant import AccountantOptions
+from pinfold.parts.queues.accounting.ledger import LedgerOptions
+from pinfold.parts.queues.accounting.node_report import report_of_occupancy
+from pinfold.parts.queues.formats.queue_objects import decode_objects
+from pinfold.pods.formats.manifests import decode_manifests
+from pinfold.policies.grants import fresh
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.status.node_view import NodeView
 from release.reference import ROOT
 
 NOW_SECONDS = 1_767_225_600.0  # 2026-01-01

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-from agent.formats.results.status import encode_status
-from agent.formats.served.occupancy import encode_occupancy
-from agent.formats.status_types import AgentEntry, Status
+from pinfold.model.status_keys import AgentEntry, Status
+from pinfold.occupancy.formats.report import encode_occupancy
+from pinfold.status.formats.encoding import encode_status
 from release.reference import samples
 from release.reference.config_schema import config_schema
 from release.reference.markdown import fold_repeated_keys, table

@@ -1,11 +1,11 @@
-"""Derives a JSON Schema of the status from the types in `agent.formats.status_types`."""
+"""Derives a JSON Schema of the status from the types in `pinfold.model.status_keys`."""
 
 from __future__ import annotations
 
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Union, get_args, get_origin, is_typeddict
 
-from agent.formats.status_types import INTERNAL, Status
+from pinfold.model.status_keys import INTERNAL, Status
 from release.reference.config_schema import Schema
 
 _JSON_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", NoneType: "null"}

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from agent.policy.pods.replicas import Replica, ReplicaListing
 from benchmarks.month.autoscaler import MemoryRules
 from benchmarks.month.bench_month import simulate
 from benchmarks.month.cluster import Cluster, Setting
@@ -17,6 +16,7 @@ from benchmarks.month.pods import APP, GIB, Kind, Pod, Size
 from benchmarks.month.replicas import Application
 from benchmarks.month.tally import Tally
 from benchmarks.month.workload import LARGE, MIXED, Profile
+from pinfold.policies.pods.replicas import Replica, ReplicaListing
 
 SPREAD = read_guide_config()
 PACKED = SPREAD.model_copy(update={"topologyManagerPolicyOptions": {}})

@@ -10,7 +10,7 @@ from benchmarks.daemon.bench_idle import read_image_environment
 from benchmarks.daemon.service_unit import environment
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
-from tests.support.agents import TWO_SOCKETS, Agent, launched
+from tests.harness.agents import TWO_SOCKETS, Agent, launched
 
 
 def test_unit_and_image_set_the_same_malloc_arena_limit() -> None:

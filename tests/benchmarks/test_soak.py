@@ -12,8 +12,6 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from agent.model.cpuset import CPUSet
-from agent.model.state import CPUState, Grants, State
 from benchmarks.harness.machine import MachineNote
 from benchmarks.harness.problems import CannotRunError
 from benchmarks.soak import real
@@ -26,9 +24,11 @@ from benchmarks.soak.result import Part, text
 from benchmarks.soak.samples import Cost, Series
 from benchmarks.soak.trend import trend
 from benchmarks.soak.troubles import TROUBLES, troubles
-from tests.policy.nodes import cpus, machine, managers
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
-from tests.support.states import EPOCH
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import CPUState, Grants, State
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.harness.states import EPOCH
+from tests.policies.nodes import cpus, machine, managers
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ import yaml
 
 from release.chart import CHART
 from tests.e2e import packages
-from tests.kube.servers import served
+from tests.support.kube.servers import served
 
 # The kinds that the chart looks up, or renders by default. A kind of the whole cluster begins with a slash.
 _KINDS = {

@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 import pytest
 import yaml
 
-from agent.config.schema import Config
+from pinfold.config.schema import Config
 from release.chart import render
 from tests.chart.helm import objects_by_name
 from tests.e2e import packages

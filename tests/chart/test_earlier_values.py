@@ -10,11 +10,11 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent import __version__
-from agent.commands.config import check
+from pinfold import __version__
+from pinfold.commands.config import check
 from release.chart import CHART, ROOT
 from tests.chart.helm import helm, objects_by_name
-from tests.support.agents import TWO_SOCKETS
+from tests.harness.agents import TWO_SOCKETS
 
 pytestmark = pytest.mark.real
 STORED = {path.parent.name.removeprefix("stored-"): path for path in sorted(ROOT.glob("fixtures/stored-*/chart"))}

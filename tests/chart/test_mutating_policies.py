@@ -9,19 +9,19 @@ from http import HTTPStatus
 import pytest
 import yaml
 
-from agent.formats.workloads.manifests import apply_defaults
-from agent.formats.workloads.pods import decode_pod
-from agent.kube.client import StatusError
-from agent.model.pod import QOSClass
-from agent.model.token_resource import CPU_TOKENS
-from agent.policy.feature_gates import FeatureGates
-from agent.policy.pods.qos import qos_class
-from agent.policy.pods.required_plugins import REQUIRED_PLUGINS, requires_pinfold
-from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION
 from benchmarks.scheduling.placement.control_plane import ControlPlane
+from pinfold.model.pod import QOSClass
+from pinfold.model.token_resource import CPU_TOKENS
+from pinfold.pods.formats.manifests import apply_defaults
+from pinfold.pods.formats.pods import decode_pod
+from pinfold.policies.feature_gates import FeatureGates
+from pinfold.policies.pods.qos import qos_class
+from pinfold.policies.pods.required_plugins import REQUIRED_PLUGINS, requires_pinfold
+from pinfold.reconcile.tokens.token_requests import ADDED_ANNOTATION
+from pinfold.support.kube.client import StatusError
 from release.chart import EXAMPLES, render
 from tests.e2e import packages
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.kubernetes_1_34]
 

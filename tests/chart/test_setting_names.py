@@ -9,7 +9,7 @@ import pytest
 
 from release.chart import render
 from tests.e2e import packages
-from tests.support.ignored_settings import IGNORED, VALID
+from tests.harness.ignored_settings import IGNORED, VALID
 
 pytestmark = pytest.mark.real
 

@@ -11,14 +11,14 @@ from urllib.parse import urlsplit
 import pytest
 import yaml
 
-from agent.config.kubelet.distributions import DISTRIBUTIONS
-from agent.config.kubelet.locate import Kubelet
-from agent.config.schema import Config
-from agent.daemon.decide.rules import build_local_rules
-from agent.node.host.settings import HOST_MOUNTS
-from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
-from agent.policy.startup_taint import STARTUP_TAINT
-from agent.setup.kubelet.devices import upstream_socket
+from pinfold.config.kubelet.distributions import DISTRIBUTIONS
+from pinfold.config.kubelet.locate import Kubelet
+from pinfold.config.schema import Config
+from pinfold.daemon.decide.rules import build_local_rules
+from pinfold.isolation.settings import HOST_MOUNTS
+from pinfold.reconcile.startup_taint import STARTUP_TAINT
+from pinfold.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
+from pinfold.startup.kubelet_devices import upstream_socket
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT
 from tests.chart.helm import helm_with_cluster, objects_by_name
 from tests.chart.rendering import config, host_path, pod, rendered

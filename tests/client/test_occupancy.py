@@ -14,10 +14,10 @@ import grpc
 import pytest
 
 import pinfold.proto
-from agent.proto import podresources_v1_pb2
 from pinfold.client import connect, connect_pod_resources, get_occupancy, parse_quantity, watch, watch_occupancy
-from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.support.waiting import wait_until
+from pinfold.proto import podresources_v1_pb2
+from tests.harness.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.harness.waiting import wait_until
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_hung_agent_is_an_error_once_patience_runs_out(agent: Agent) -> None:
 
 @pytest.mark.long
 def test_watch_warns_once_about_a_hung_agent_and_resumes(agent: Agent, caplog, monkeypatch) -> None:
-    monkeypatch.setattr("agent.client.streams._MAX_BEAT_SECONDS", 1)
+    monkeypatch.setattr("pinfold.client.streams._MAX_BEAT_SECONDS", 1)
     with ThreadPoolExecutor() as threads, connect(agent.directory / "node.sock") as node:
         reports = watch_occupancy(node)
         next(reports)

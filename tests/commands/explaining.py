@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from agent.cli import main
-from tests.node.machine.sysfs_machines import FIXTURES
+from pinfold.commands.cli import main
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 STATIC = (
     "--sysroot",

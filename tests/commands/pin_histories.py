@@ -12,14 +12,14 @@ import shlex
 from collections import Counter
 from contextlib import ExitStack
 
-from agent.commands.status import format_node_status
-from agent.errors import AgentError
-from agent.model.byte_sizes import format_bytes
-from agent.model.cpuset import CPUSet
-from agent.model.quantity import Quantity
+from pinfold.commands.status import format_node_status
+from pinfold.errors import AgentError
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.quantity import Quantity
+from pinfold.model.text.byte_sizes import format_bytes
 from tests.commands.pinned_host import Host
-from tests.policy import nodes
-from tests.support.service_node import PID, ROOT
+from tests.harness.service_node import PID, ROOT
+from tests.policies import nodes
 
 NAMES = ("db", "shop", "cache")  # a service and two containers
 MACHINE = nodes.machine({0: "0-3", 1: "4-7"}, {node: {"memory": 1536 << 20} for node in (0, 1)})

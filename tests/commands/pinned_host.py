@@ -8,16 +8,16 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from agent.accountant.service import AccountantService
-from agent.daemon.host_queues.access import QueueAccess
-from agent.formats.queues.queue_objects import QueueObjects
-from agent.model.machine import RawCPU, discover
-from agent.model.versions import ResizeRule
-from agent.queues.accounting.accountant import AccountantOptions
-from agent.queues.rules.options import QueueOptions
-from tests.daemon.queued_host import LABEL, queue
-from tests.policy import nodes
-from tests.support.service_node import PID, ROOT, Node
+from pinfold.model.versions import ResizeRule
+from pinfold.parts.queues.accountant.service import AccountantService
+from pinfold.parts.queues.accounting.accountant import AccountantOptions
+from pinfold.parts.queues.formats.queue_objects import QueueObjects
+from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.teams.access import QueueAccess
+from pinfold.topology.machine import RawCPU, discover
+from tests.harness.service_node import PID, ROOT, Node
+from tests.parts.teams.queued_host import LABEL, queue
+from tests.policies import nodes
 
 NAMES = ("db", "shop")  # a service and a container
 CPU_LIMITS = {"small": 2, "large": 5}

@@ -11,24 +11,24 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import main
-from agent.config.load import load
-from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation, write_allocated_pods
-from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.stored.state import decode, encode
-from agent.model.cpuset import CPUSet
-from agent.model.state import CPUState, FirstGrant, State
-from agent.node.state.store import StateStore
-from agent.policy.host_isolation import IsolationTarget
-from tests.migration.rolled_back import CASES
-from tests.node.host.scripted_host import ScriptedHost, goal
-from tests.node.machine.sysfs_machines import FIXTURES
-from tests.serve.kubelets import Kubelet, serving
-from tests.support.device_node import ALL, GPU
-from tests.support.files import copy_fixture, fail_rename
-from tests.support.pods import guaranteed
-from tests.support.shared import SHARED
-from tests.support.states import small_state
+from pinfold.checkpoints.formats.kubelet.allocated_pods import PodAllocation, write_allocated_pods
+from pinfold.checkpoints.formats.kubelet.cpu_manager import CPUVersion, write_cpu_checkpoint
+from pinfold.checkpoints.formats.state import decode, encode
+from pinfold.checkpoints.store import StateStore
+from pinfold.commands.cli import main
+from pinfold.config.load import load
+from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import CPUState, FirstGrant, State
+from tests.harness.device_node import ALL, GPU
+from tests.harness.files import copy_fixture, fail_rename
+from tests.harness.pods import guaranteed
+from tests.harness.shared import SHARED
+from tests.harness.states import small_state
+from tests.isolation.scripted_host import ScriptedHost, goal
+from tests.podresources.kubelets import Kubelet, serving
+from tests.tools.migration.rolled_back import CASES
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 MACHINE = FIXTURES / "two-socket-smt"  # 32 CPUs
@@ -579,7 +579,7 @@ def test_repair_of_a_damaged_state_leaves_it_in_place(tmp_path, capsys):
 
 @pytest.mark.parametrize("option", ["--config", "--set"])
 def test_export_to_a_directory_reads_the_configured_state(tmp_path, capsys, monkeypatch, option):
-    monkeypatch.setattr("agent.config.load.DEFAULT_PATH", tmp_path / "missing.yaml")
+    monkeypatch.setattr("pinfold.config.load.DEFAULT_PATH", tmp_path / "missing.yaml")
     (tmp_path / "config.yaml").write_text(f"state: {{directory: {tmp_path}/state}}")
     (tmp_path / "state").mkdir()
     (tmp_path / "state/pinfold_state").write_text("damaged")

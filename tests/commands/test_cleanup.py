@@ -6,18 +6,18 @@ import socket
 
 import pytest
 
-from agent.cli import main
-from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
-from agent.config.load import load
-from agent.formats.stored.state import encode
-from agent.kube.cleanup import DEVICE_PLUGINS
-from agent.model.occupancy import STATUS_ANNOTATION
-from agent.node.state.last_failure import LastFailure, save_failure
-from agent.policy.host_isolation import IsolationTarget
-from tests.kube.servers import served
-from tests.node.host.scripted_host import ScriptedHost, goal
-from tests.support.agents import TWO_SOCKETS, running
-from tests.support.states import small_state
+from pinfold.checkpoints.formats.state import encode
+from pinfold.commands.cli import main
+from pinfold.config.load import load
+from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.occupancy.delivery.cleanup import DEVICE_PLUGINS
+from pinfold.startup.last_failure import LastFailure, save_failure
+from pinfold.tools.doctor.agent import NOT_RUNNING, probe_agent
+from tests.harness.agents import TWO_SOCKETS, running
+from tests.harness.states import small_state
+from tests.isolation.scripted_host import ScriptedHost, goal
+from tests.support.kube.servers import served
 
 DAEMONSETS, PODS = "/apis/apps/v1/daemonsets", "/api/v1/pods"
 TOPOLOGY = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/n1"
@@ -237,7 +237,7 @@ def test_wait_command_repeats_the_warnings_of_the_nodes(cleanup, tmp_path, monke
     root = ("--set", f"node.root={tmp_path}")
     warning = "restart these pods before you resize them: " + ", ".join(f"ns/db-{number}" for number in range(900))
     result = {"applied": True, "changes": [], "failed": {}, "warnings": [warning]}
-    monkeypatch.setattr("agent.commands.cleanup.unpin_node", lambda *_, apply: result)
+    monkeypatch.setattr("pinfold.commands.cleanup.unpin_node", lambda *_, apply: result)
     assert cleanup({DAEMONSETS: [], PODS: []}, "node", *root)[0] == 0
     assert 3000 < len(message.read_bytes()) < 4096
 

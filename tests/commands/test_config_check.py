@@ -8,15 +8,15 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from agent.model.cpuset import CPUSet
-from agent.model.state import nodes_of
-from agent.policy.cpumanager.static import numa_nodes_of
-from agent.policy.managers import ManagerConfig, start, suggest_closest_numa_nodes, suggest_spreading
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import nodes_of
+from pinfold.policies.cpumanager.static import numa_nodes_of
+from pinfold.policies.managers import ManagerConfig, start, suggest_closest_numa_nodes, suggest_spreading
 from tests.commands.explaining import run  # noqa: F401 - a fixture
-from tests.node.machine.sysfs_machines import FIXTURES
-from tests.policy.cpu_machines import regular
-from tests.support.nodes import GIB, admitted, machine, named
-from tests.support.pods import guaranteed
+from tests.harness.nodes import GIB, admitted, machine, named
+from tests.harness.pods import guaranteed
+from tests.policies.cpu_machines import regular
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 OPTION = "prefer-closest-numa-nodes"
 NEAR = {0: (10, 12, 32, 32), 1: (12, 10, 32, 32), 2: (32, 32, 10, 12), 3: (32, 32, 12, 10)}

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.agents import Agent, pod_text, running
+from tests.harness.forked import run_pinfold
 from tests.mistakes.queue_host import queue_object
-from tests.support.agents import Agent, pod_text, running
-from tests.support.forked import run_pinfold
 
 
 def reload(agent: Agent) -> subprocess.CompletedProcess[str]:

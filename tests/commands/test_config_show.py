@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.config.schema import POLICIES
-from agent.policy.topologymanager.options import TopologyPolicyName
-from tests.node.machine.sysfs_machines import FIXTURES
-from tests.support.agents import TWO_SOCKETS
+from pinfold.commands.cli import main
+from pinfold.config.schema import POLICIES
+from pinfold.policies.topologymanager.options import TopologyPolicyName
+from tests.harness.agents import TWO_SOCKETS
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:

@@ -11,11 +11,11 @@ from pathlib import Path
 import click
 import pytest
 
-from agent.cli import cli
-from agent.commands.run_directory import find_writable_cgroup_hierarchy
-from agent.model.cpuset import CPUSet
-from tests.support.forked import run_pinfold
-from tests.support.marks import real_as_root
+from pinfold.commands.cli import cli
+from pinfold.commands.run_directory import find_writable_cgroup_hierarchy
+from pinfold.model.cpuset import CPUSet
+from tests.harness.forked import run_pinfold
+from tests.harness.marks import real_as_root
 
 pytestmark = [pytest.mark.skipif(os.cpu_count() == 1, reason="needs a CPU that is not reserved")]
 

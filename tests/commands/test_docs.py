@@ -1,4 +1,4 @@
-"""`pinfold docs`: listing and printing the pages of the manual. tests/test_manual.py checks the references to them."""
+"""`pinfold docs`: listing and printing the pages of the manual. tests/tools/test_manual.py checks the references to them."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ import click
 import pytest
 from rich.markdown import Markdown
 
-from agent.cli import main
-from agent.commands.docs import find_manual_directory
-from agent.commands.docs_rendering import render_page
-from agent.manual import find_pages
+from pinfold.commands.cli import main
+from pinfold.commands.docs import find_manual_directory
+from pinfold.commands.docs_rendering import render_page
+from pinfold.tools.manual import find_pages
 
 MANUAL = find_manual_directory()
 
@@ -92,7 +92,7 @@ def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     pager, paged = tmp_path / "pager", tmp_path / "paged"
     pager.write_text(f"#!/bin/sh\ncat > {paged}\n")
     pager.chmod(0o755)
-    command = [sys.executable, "-m", "agent", "docs", "glossary"]
+    command = [sys.executable, "-m", "pinfold", "docs", "glossary"]
     environment = {**os.environ, "PAGER": str(pager), "COLUMNS": "80"}
     controller, terminal = pty.openpty()
     try:
@@ -137,7 +137,7 @@ def test_only_a_table_that_is_too_wide_becomes_a_list() -> None:
 @pytest.mark.long(light=True)
 def test_agent_and_commands_do_not_import_the_renderer() -> None:
     program = (
-        "import sys, agent.daemon.run, agent.cli as c; [c.cli.get_command(None, name) for name in c.COMMANDS];"
+        "import sys, pinfold.startup.run, pinfold.commands.cli as c; [c.cli.get_command(None, name) for name in c.COMMANDS];"
         "print(*sys.modules)"
     )
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
@@ -148,6 +148,6 @@ def test_agent_and_commands_do_not_import_the_renderer() -> None:
 def test_shell_completes_page_names() -> None:
     request = {"_PINFOLD_COMPLETE": "bash_complete", "COMP_WORDS": "pinfold docs troub", "COMP_CWORD": "2"}
     result = subprocess.run(
-        [sys.executable, "-m", "agent"], env={**os.environ, **request}, capture_output=True, timeout=60, check=True
+        [sys.executable, "-m", "pinfold"], env={**os.environ, **request}, capture_output=True, timeout=60, check=True
     )
     assert result.stdout.split() == [b"plain,troubleshooting"]

@@ -10,13 +10,13 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.commands.doctor import command
-from tests.kube.servers import pod_list, served
-from tests.kube.sources.pods_service import Kubelet, serving
-from tests.node.cgroups.sandbox_runtime import sandbox_runtime
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.support.agents import TWO_SOCKETS
-from tests.support.files import copy_fixture
+from pinfold.commands.doctor import command
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.enforcement.runtime.sandbox_runtime import sandbox_runtime
+from tests.harness.agents import TWO_SOCKETS
+from tests.harness.files import copy_fixture
+from tests.pods.sources.pods_service import Kubelet, serving
+from tests.support.kube.servers import pod_list, served
 
 
 def config(directory: Path, **values: object) -> list[str]:

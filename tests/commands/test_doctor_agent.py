@@ -10,25 +10,25 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from agent import __version__
-from agent.accountant.store import AccountantStore
-from agent.commands import doctor_agent
-from agent.commands.config import check
-from agent.commands.doctor import command
-from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
-from agent.config.load import LoadedConfig, load
-from agent.config.schema import Config
-from agent.errors import AgentError
-from agent.formats.stored.state import SCHEMA, encode
-from agent.model.state import EMPTY_STATE
-from agent.node.doctor import check_pods
-from agent.node.state.store import StateStore
-from tests.node.cgroups.scripted_manager import ScriptedManager
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
-from tests.support.forked import run_pinfold
-from tests.support.ports import reserve_port
+from pinfold import __version__
+from pinfold.checkpoints.formats.state import SCHEMA, encode
+from pinfold.checkpoints.store import StateStore
+from pinfold.commands.config import check
+from pinfold.commands.doctor import command
+from pinfold.config.load import LoadedConfig, load
+from pinfold.config.schema import Config
+from pinfold.errors import AgentError
+from pinfold.model.state import EMPTY_STATE
+from pinfold.parts.queues.accountant.store import AccountantStore
+from pinfold.tools.doctor import agent as doctor_agent
+from pinfold.tools.doctor.agent import NOT_RUNNING, probe_agent
+from pinfold.tools.doctor.node import check_pods
+from tests.enforcement.cgroups.scripted_manager import ScriptedManager
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.harness.forked import run_pinfold
+from tests.harness.ports import reserve_port
 
-MAIN = "; from agent.cli import main; main()"
+MAIN = "; from pinfold.commands.cli import main; main()"
 # Signal handlers run in the main thread, which is the loop's.
 BLOCKS_ON_SIGNAL = (
     "import signal, time; signal.signal(signal.SIGUSR1, lambda *_: (print('blocked', flush=True), time.sleep(300)))"
@@ -82,7 +82,7 @@ def test_running_agent_is_named_and_one_of_another_version_is_a_warning(agent, m
     with launched(agent):
         assert running in diagnose(agent, "ok")
         assert diagnose(agent, "warning") == []
-        monkeypatch.setattr("agent.serve.control_client.__version__", "99.0.0")
+        monkeypatch.setattr("pinfold.daemon.control.client.__version__", "99.0.0")
         assert diagnose(agent, "warning") == [
             f"the running agent is version {__version__}, but this command is version 99.0.0",
             "not checked: the running agent is another version",
@@ -229,7 +229,7 @@ def test_failed_start_is_reported_until_the_configuration_changes_or_the_agent_s
     ("fault", "reason"),
     [
         ("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (40, 40))", "could not start"),
-        ("from agent.daemon.loop import Daemon; Daemon.run = lambda self: 1 / 0", "ZeroDivisionError"),
+        ("from pinfold.daemon.loop import Daemon; Daemon.run = lambda self: 1 / 0", "ZeroDivisionError"),
         ("import sys; sys.modules['grpc'] = None", "ModuleNotFoundError"),
     ],
 )
@@ -293,7 +293,7 @@ def test_unusable_checkpoint_is_reported_before_the_agent_starts(agent, field, l
 @pytest.mark.long(light=True)
 def test_agent_that_is_killed_before_it_has_a_socket_fails(agent):
     fault = (
-        "import os; from agent.daemon.loop import Daemon; Daemon.__init__ = lambda *_, **__: os.kill(os.getpid(), 9)"
+        "import os; from pinfold.daemon.loop import Daemon; Daemon.__init__ = lambda *_, **__: os.kill(os.getpid(), 9)"
     )
     agent.launcher = ("-c", fault + MAIN)
     agent.start(wait=False)

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from agent.commands.doctor_reboot import check_reboot
-from agent.policy.pods.metadata import with_decision_metadata
-from agent.policy.pods.required_plugins import REQUIRED_PLUGINS, find_pods_that_do_not_wait, requires_pinfold
-from tests.policy.reconciling import Node
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
+from pinfold.policies.pods.metadata import with_decision_metadata
+from pinfold.policies.pods.required_plugins import REQUIRED_PLUGINS, find_pods_that_do_not_wait, requires_pinfold
+from pinfold.tools.doctor.reboot import check_reboot
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
+from tests.reconcile.reconciling import Node
 
 CONTAINERD, CRI_O = "containerd v2.2.7", "cri-o 1.34.11"
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.commands.doctor import run_checks
-from agent.commands.doctor_runtime import PRESET_SOCKETS, check_container_runtime
-from agent.config.kubelet.locate import Kubelet, locate_kubelet
-from agent.config.load import load
+from pinfold.commands.doctor import run_checks
+from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
+from pinfold.config.load import load
+from pinfold.tools.doctor.runtime import PRESET_SOCKETS, check_container_runtime
 from tests.chart.rendering import config, host_path, pod, rendered  # noqa: F401
 from tests.config.kubelet import layouts
-from tests.node.cgroups.sandbox_runtime import sandbox_runtime
+from tests.enforcement.runtime.sandbox_runtime import sandbox_runtime
 from tests.systemd.cache import REPOSITORY
 
 K3S, CRI_O, OTHER = "/run/k3s/containerd/containerd.sock", "/run/crio/crio.sock", "/run/other/cri.sock"

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.doctor_sockets import check_socket_groups
-from agent.serve.sockets import SocketAccess
-from tests.support.agents import TWO_SOCKETS, running
-from tests.support.forked import run_pinfold
+from pinfold.support.servers.sockets import SocketAccess
+from pinfold.tools.doctor.sockets import check_socket_groups
+from tests.harness.agents import TWO_SOCKETS, running
+from tests.harness.forked import run_pinfold
 
 GROUP = grp.getgrgid(os.getegid()).gr_name
 OTHER = next(each for each in grp.getgrall() if each.gr_gid not in (0, os.getegid()))

@@ -11,14 +11,14 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.commands.doctor import command
-from agent.device_plugin.directory import PluginDirectory
-from agent.model.token_resource import CPU_TOKENS
-from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
-from agent.serve.control_client import ControlClient
-from tests.kube.servers import pod_list, served
-from tests.serve.kubelets import device, holding, serving
-from tests.support.device_node import ALL, GPU, default_agent, has_exclusive_cpus, pod_with_device
+from pinfold.commands.doctor import command
+from pinfold.daemon.control.client import ControlClient
+from pinfold.model.token_resource import CPU_TOKENS
+from pinfold.parts.device_plugin.directory import PluginDirectory
+from pinfold.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
+from tests.harness.device_node import ALL, GPU, default_agent, has_exclusive_cpus, pod_with_device
+from tests.podresources.kubelets import device, holding, serving
+from tests.support.kube.servers import pod_list, served
 
 pytestmark = pytest.mark.long
 

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from agent.cli import cli
-from agent.commands.environment import SOCKET_VARIABLE, find_ignored_variables
+from pinfold.commands.cli import cli
+from pinfold.commands.environment import SOCKET_VARIABLE, find_ignored_variables
 from tests.mistakes.changes import misspell
 from tests.mistakes.verdicts import run
 

@@ -7,24 +7,24 @@ import time
 
 import pytest
 
-from agent.commands import exec as exec_command
-from agent.daemon.decide.state import LoopOptions
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.systemd import SystemdUnreachableError
-from agent.node.machine.processes import Process
-from agent.serve.control import ControlServer
-from agent.serve.control_client import ControlClient, ExecRequest, RemoteError
+from pinfold.commands import exec as exec_command
+from pinfold.daemon.control.client import ControlClient, ExecRequest, RemoteError
+from pinfold.daemon.control.server import ControlServer
+from pinfold.daemon.decide.state import LoopOptions
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.systemd.client import SystemdUnreachableError
+from pinfold.enforcement.processes import Process
 from tests.daemon.loops import looping
-from tests.node.cgroups.scripted_manager import RefusalError
-from tests.node.cgroups.scripted_units import Subtree
-from tests.support.agents import pod_text
-from tests.support.state_managers import rules, started
+from tests.enforcement.cgroups.scripted_manager import RefusalError
+from tests.enforcement.cgroups.scripted_units import Subtree
+from tests.harness.agents import pod_text
+from tests.harness.state_managers import rules, started
 
 
 @pytest.fixture
 def systemd(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.node.cgroups.systemd.BACKOFF_SECONDS", 0.3)
+    monkeypatch.setattr("pinfold.enforcement.cgroups.systemd.client.BACKOFF_SECONDS", 0.3)
     monkeypatch.setattr(exec_command, "RETRY_SECONDS", 0.02)
     subtree = Subtree(tmp_path, timeout_seconds=0.3)
     with subtree.manager.listening():

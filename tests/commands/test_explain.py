@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.formats.parsing.documents import MAX_BYTES
-from agent.formats.stored.state import encode
+from pinfold.checkpoints.formats.state import encode
+from pinfold.commands.cli import main
+from pinfold.support.parsing.documents import MAX_BYTES
 from tests.commands.explaining import STATIC
-from tests.node.machine.sysfs_machines import FIXTURES
-from tests.support.agents import pod_text
-from tests.support.states import small_state
+from tests.harness.agents import pod_text
+from tests.harness.states import small_state
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 
 def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str]:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from agent.commands.explain import command
-from tests.support.agents import TWO_SOCKETS, pod_text
+from pinfold.commands.explain import command
+from tests.harness.agents import TWO_SOCKETS, pod_text
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples/pod-level"
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.explain_interference import diagnose_interference
-from agent.display.interference import render_finding
-from agent.formats.results.interference import encode_measurement
-from agent.model.cpuset import CPUSet
-from agent.model.pod import Pod
-from agent.node.machine.activity import is_virtual_machine, read_cpu_times
-from agent.policy.cgroups.interference import InterferenceReading
-from agent.policy.pods.foreign_annotations import describe_ignored_annotations
+from pinfold.commands.explain_interference import diagnose_interference
+from pinfold.enforcement.rules.interference import InterferenceReading
+from pinfold.explain.activity import is_virtual_machine, read_cpu_times
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Pod
+from pinfold.policies.pods.foreign_annotations import describe_ignored_annotations
+from pinfold.status.display.interference import render_finding
+from pinfold.status.formats.interference import encode_measurement
 
 OWN, OTHER, HOST = 5_000_001, 5_000_002, 5_000_003  # above any real PID, since the command ignores its own
 KTHREAD, NO_SETAFFINITY = 0x00200000, 0x04000000

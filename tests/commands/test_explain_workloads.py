@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.commands.explain import _choose_tone
-from agent.display.table import Tone
-from agent.formats.parsing.documents import MAX_BYTES
-from agent.model.verdicts import format_cause
+from pinfold.commands.explain import _choose_tone
+from pinfold.model.text.verdicts import format_cause
+from pinfold.support.display.table import Tone
+from pinfold.support.parsing.documents import MAX_BYTES
 from tests.commands.explaining import STATIC, Run, pod_spec_with_limits, run
-from tests.support.agents import Agent, pod_text, running
-from tests.support.custom_workloads import custom, ray, train_job
-from tests.support.files import dump_yaml
-from tests.support.workloads import SPEC, workload
+from tests.harness.agents import Agent, pod_text, running
+from tests.harness.custom_workloads import custom, ray, train_job
+from tests.harness.files import dump_yaml
+from tests.harness.workloads import SPEC, workload
 
 __all__ = ["run"]  # a fixture
 
@@ -201,7 +201,7 @@ def test_lint_accepts_eviction_responders(run: Run) -> None:
 
 
 def test_explain_rejects_a_file_with_too_many_pods(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.formats.workloads.pod_templates.MAX_PODS", 1)
+    monkeypatch.setattr("pinfold.pods.formats.workloads.pod_templates.MAX_PODS", 1)
     code, out, errors = run("explain", "--lint", "-", stdin="---\n".join(map(pod_text, "ab")))
     assert (code, out) == (2, "")
     assert "pod default/b exceeds the limit of 1 pods per file" in errors

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.formats.stored.state import decode
-from agent.node.machine.capture import open_sysroot
-from agent.node.machine.sysfs import MAX_FILE_BYTES
-from agent.node.machine.topology import read_topology
-from agent.node.state.support_archive import SupportArchive
-from tests.support.agents import TWO_SOCKETS, Agent, running
-from tests.support.forked import run_pinfold
+from pinfold.checkpoints.formats.state import decode
+from pinfold.tools.doctor.support_archive import SupportArchive
+from pinfold.topology.sysfs.capture import open_sysroot
+from pinfold.topology.sysfs.files import MAX_FILE_BYTES
+from pinfold.topology.sysfs.reader import read_topology
+from tests.harness.agents import TWO_SOCKETS, Agent, running
+from tests.harness.forked import run_pinfold
 
 SECRETS = ("payroll", "treasury", "auditor", "hush", "swordfish", "vault-uid-7")
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from agent.cli import cli
+from pinfold.commands.cli import cli
 
 
 def commands(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:

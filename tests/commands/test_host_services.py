@@ -14,12 +14,12 @@ import pytest
 import yaml
 from click.testing import CliRunner, Result
 
-from agent.commands.host_services import command
-from agent.config.load import ConfigError
-from agent.model.cpuset import CPUSet
-from agent.node.host_services import FILE_NAME, HOST_UNITS, MARK, HostServicesError
-from tests.support.agents import TWO_SOCKETS, pod_text, running
-from tests.support.files import copy_fixture, fail_rename
+from pinfold.commands.host_services import command
+from pinfold.config.load import ConfigError
+from pinfold.model.cpuset import CPUSet
+from pinfold.pins.service_drop_ins import FILE_NAME, HOST_UNITS, MARK, HostServicesError
+from tests.harness.agents import TWO_SOCKETS, pod_text, running
+from tests.harness.files import copy_fixture, fail_rename
 
 V2 = {
     f"system/{unit}.d/{FILE_NAME}": f"{MARK}\n[{part}]\nAllowedCPUs=0,16\n"

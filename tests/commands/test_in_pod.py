@@ -7,10 +7,10 @@ import os
 import pytest
 
 from tests.config.kubelet.layouts import Host, kubeadm
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
-from tests.support.forked import run_pinfold
-from tests.support.waiting import wait_until
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.harness.forked import run_pinfold
+from tests.harness.waiting import wait_until
 
 POD = {"PINFOLD_POD": "pinfold-x", "PINFOLD_NAMESPACE": "ns"}
 # If a test starts an agent by mistake, the agent fails before it touches this machine's default paths.

@@ -9,7 +9,7 @@ from pathlib import PurePosixPath
 
 from click.testing import CliRunner
 
-from agent.commands import run, run_directory
+from pinfold.commands import run, run_directory
 
 
 def test_run_command_does_not_intern_path_components(monkeypatch, tmp_path):

@@ -8,20 +8,20 @@ from itertools import count
 
 import pytest
 
-from agent.config.schema import Config
-from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation, write_allocated_pods
-from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.stored.kubelet_files.device_manager import DEVICE_FILE
-from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE, CPU_FILE, read_files
-from agent.kube.access import AccessError
-from agent.migration.controller import MigrationController, NodeInfo
-from agent.model.cpuset import CPUSet
-from agent.model.state import CPUState
-from agent.node.state.direct_access import read_state
-from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
+from pinfold.checkpoints.direct_access import read_state
+from pinfold.checkpoints.formats.kubelet.allocated_pods import PodAllocation, write_allocated_pods
+from pinfold.checkpoints.formats.kubelet.cpu_manager import CPUVersion, write_cpu_checkpoint
+from pinfold.checkpoints.formats.kubelet.device_manager import DEVICE_FILE
+from pinfold.checkpoints.formats.kubelet.handover import ALLOCATED_FILE, CPU_FILE, read_files
+from pinfold.config.schema import Config
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import CPUState
+from pinfold.support.kube.access import AccessError
+from pinfold.tools.migration.controller import MigrationController, NodeInfo
+from pinfold.tools.migration.timing import MigrationStep, StaticPolicyFlags, decide_migration
 from tests.config.kubelet.layouts import Host, document
-from tests.support.agents import Agent, launched, pod_text
-from tests.support.pods import guaranteed
+from tests.harness.agents import Agent, launched, pod_text
+from tests.harness.pods import guaranteed
 
 CONFIG = "/var/lib/kubelet/config.yaml"
 HELD = CPUState(CPUSet.parse("0-1,4-7"), {"uid-db": {"main": CPUSet.parse("2-3")}})

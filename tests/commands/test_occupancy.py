@@ -12,10 +12,10 @@ from pathlib import Path
 import jsonschema
 import pytest
 
-from agent.cli import main
-from agent.display.occupancy_text import format_occupancy
-from agent.display.terminal_text import display_width, wrap_line
-from tests.support.agents import Agent, pod_text, queued_pod_text, running
+from pinfold.commands.cli import main
+from pinfold.occupancy.display.text import format_occupancy
+from pinfold.support.display.terminal_text import display_width, wrap_line
+from tests.harness.agents import Agent, pod_text, queued_pod_text, running
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
 
@@ -74,7 +74,7 @@ def test_json_output_is_a_valid_report(agent: Agent, capsys) -> None:
 @pytest.mark.long(light=True)
 def test_filtered_watch_ignores_changes_of_other_pods(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
-        command = [sys.executable, "-m", "agent", "occupancy", "-w", "-o", "json", "--queue", "prod"]
+        command = [sys.executable, "-m", "pinfold", "occupancy", "-w", "-o", "json", "--queue", "prod"]
         with subprocess.Popen([*command, "--socket", agent.directory / "node.sock"], stdout=subprocess.PIPE) as process:
             try:
                 first = json.loads(process.stdout.readline())
@@ -92,7 +92,7 @@ def test_watch_prints_each_full_report_on_one_line(agent: Agent) -> None:
     command = [
         sys.executable,
         "-m",
-        "agent",
+        "pinfold",
         "occupancy",
         "-w",
         "-o",
@@ -153,7 +153,7 @@ def test_watch_of_a_pod_prints_the_mistake_in_its_edit(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "1"))
         agent.until_pod("db")
-        command = [sys.executable, "-m", "agent", "occupancy", "db", "-w", "--socket", agent.directory / "node.sock"]
+        command = [sys.executable, "-m", "pinfold", "occupancy", "db", "-w", "--socket", agent.directory / "node.sock"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             try:
                 assert process.stdout.readline()

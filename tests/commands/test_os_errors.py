@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import main
-from tests.support.agents import TWO_SOCKETS
+from pinfold.commands.cli import main
+from tests.harness.agents import TWO_SOCKETS
 
 
 def test_error_names_the_path_and_the_cause(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from click.testing import CliRunner
 
-from agent.commands.pause import command
-from tests.support.agents import running
+from pinfold.commands.pause import command
+from tests.harness.agents import running
 
 
 def test_pause_and_resume_say_whether_they_changed_anything(tmp_path):

@@ -14,34 +14,34 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.commands.pin import pin
-from agent.commands.status import format_pod_table
-from agent.daemon.enforce.backends import build_no_op_enforcement
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.host_isolation import HostIsolation
-from agent.daemon.observe.confined_units import ConfinedUnits
-from agent.daemon.observe.host_workloads import PinWatch
-from agent.errors import AgentError
-from agent.kube.sources.manifests import ManifestDirectory
-from agent.model.cpuset import CPUSet
-from agent.model.machine import RawCPU, discover
-from agent.node.cgroups.enforcer import NoOpEnforcer
-from agent.node.cgroups.slices import WorkloadSlices
-from agent.node.cgroups.systemd import SystemdBus
-from agent.node.services import read_usage_by_node
-from agent.policy.host_units.own_affinity import RememberedAffinity
-from agent.policy.managers import ManagerConfig, start
-from tests.node.host.scripted_host import ScriptedHost
-from tests.policy import nodes
-from tests.support.pinned_memory import write_meminfo, write_usage
-from tests.support.service_node import (
+from pinfold.commands.pin import pin
+from pinfold.commands.status import format_pod_table
+from pinfold.daemon.enforce.backends import build_no_op_enforcement
+from pinfold.daemon.enforce.host_isolation import HostIsolation
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.pins.confined_units import ConfinedUnits
+from pinfold.daemon.pins.host_workloads import PinWatch
+from pinfold.enforcement.cgroups.enforcer import NoOpEnforcer
+from pinfold.enforcement.cgroups.pin_slices import WorkloadSlices
+from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+from pinfold.enforcement.rules.own_affinity import RememberedAffinity
+from pinfold.errors import AgentError
+from pinfold.model.cpuset import CPUSet
+from pinfold.pins.services import read_usage_by_node
+from pinfold.pods.sources.manifests import ManifestDirectory
+from pinfold.policies.managers import ManagerConfig, start
+from pinfold.topology.machine import RawCPU, discover
+from tests.harness.pinned_memory import write_meminfo, write_usage
+from tests.harness.service_node import (
     PID,
     ROOT,
     SLICE,
     UNSET,
     Node,
 )
-from tests.support.state_managers import T8, started
+from tests.harness.state_managers import T8, started
+from tests.isolation.scripted_host import ScriptedHost
+from tests.policies import nodes
 
 STATIC_MEMORY = nodes.managers(T8, memory_policy="Static")
 

@@ -8,27 +8,27 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from agent.accountant.service import AccountantService
-from agent.commands.release import _start_evicted_units
-from agent.daemon.decide.state import LoopOptions
-from agent.daemon.host_queues.access import QueueAccess
-from agent.daemon.host_queues.reclaim import HostReclaim
-from agent.errors import AgentError
-from agent.model.versions import ResizeRule
-from agent.node.services import format_drop_in
-from agent.node.state.holds import inhibitor_path
-from agent.queues.accounting.accountant import AccountantOptions
-from agent.queues.rules.options import QueueOptions
-from agent.serve.control import ControlServer
-from agent.serve.control_client import ControlClient
-from agent.serve.series import Counters
+from pinfold.commands.release import _start_evicted_units
+from pinfold.daemon.control.client import ControlClient
+from pinfold.daemon.control.server import ControlServer
+from pinfold.daemon.decide.state import LoopOptions
+from pinfold.errors import AgentError
+from pinfold.model.versions import ResizeRule
+from pinfold.parts.queues.accountant.service import AccountantService
+from pinfold.parts.queues.accounting.accountant import AccountantOptions
+from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.teams.access import QueueAccess
+from pinfold.parts.teams.reclaim import HostReclaim
+from pinfold.pins.inhibitors import inhibitor_path
+from pinfold.pins.services import format_drop_in
+from pinfold.status.series import Counters
 from tests.commands.pinned_host import VALUES, Host
 from tests.daemon.loops import looping
-from tests.daemon.queued_host import LABEL, queue
-from tests.node.cgroups.scripted_manager import RefusalError
-from tests.support.service_node import PID, ROOT, SLICE
-from tests.support.state_managers import rules, started
-from tests.support.waiting import wait_until
+from tests.enforcement.cgroups.scripted_manager import RefusalError
+from tests.harness.service_node import PID, ROOT, SLICE
+from tests.harness.state_managers import rules, started
+from tests.harness.waiting import wait_until
+from tests.parts.teams.queued_host import LABEL, queue
 
 JOB = "o", ("/org/freedesktop/systemd1/job/1",)
 
@@ -105,7 +105,7 @@ class ReclaimingHost(Host):
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.commands.pin._RECLAIM_POLL_SECONDS", 0.01)
+    monkeypatch.setattr("pinfold.commands.pin._RECLAIM_POLL_SECONDS", 0.01)
     made = ReclaimingHost(tmp_path)
     with made.manager.listening(), made.running():
         yield made
@@ -220,7 +220,7 @@ def test_unpin_that_the_agent_does_not_confirm_has_still_succeeded(host, monkeyp
 @pytest.mark.long(light=True)
 def test_release_without_the_agent_names_the_units_that_stay_stopped(tmp_path, monkeypatch):
     host = ReclaimingHost(tmp_path)
-    monkeypatch.setattr("agent.node.cgroups.systemd.SystemdBus", lambda: host.bus)
+    monkeypatch.setattr("pinfold.enforcement.cgroups.systemd.client.SystemdBus", lambda: host.bus)
     with host.manager.listening():
         with host.running():
             evict_db(host)

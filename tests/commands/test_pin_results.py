@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.daemon.enforce.verification import PIN_COMMAND_SECONDS, ContainerVerifier
-from agent.errors import AgentError
-from agent.log import JSONFormatter, PlainFormatter
-from agent.node.state.files import FileOps
+from pinfold.checkpoints.files import FileOps
+from pinfold.daemon.enforce.verification import PIN_COMMAND_SECONDS, ContainerVerifier
+from pinfold.errors import AgentError
+from pinfold.support.log import JSONFormatter, PlainFormatter
 from tests.commands.pin_histories import History, run_history
 from tests.commands.pinned_host import Host
 

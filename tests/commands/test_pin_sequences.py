@@ -8,14 +8,14 @@ from contextlib import suppress
 
 import pytest
 
-from agent.commands.pin import pin
-from agent.errors import AgentError
-from agent.model.cpuset import CPUSet
-from agent.model.pod import GRANTED_PREFERENCES
-from agent.model.quantity import Quantity
-from agent.model.state import ResizeState
+from pinfold.commands.pin import pin
+from pinfold.errors import AgentError
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import GRANTED_PREFERENCES
+from pinfold.model.quantity import Quantity
+from pinfold.model.state import ResizeState
 from tests.commands.pinned_host import CPU_LIMITS, NAMES, TOPOLOGY, VALUES, Host
-from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, queue
+from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, queue
 
 MIB = 1 << 20
 NUMA_CPUS = {"numa-node=0": CPUSet.parse("0-1,4-5"), "numa-node=1": CPUSet.parse("2-3,6-7")}

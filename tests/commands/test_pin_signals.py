@@ -13,11 +13,11 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from agent.commands.pin import pin, unpin
-from agent.process.interruptions import Interruptions
-from tests.policy import nodes
-from tests.support.service_node import Node
-from tests.support.state_managers import T8
+from pinfold.commands.pin import pin, unpin
+from pinfold.support.process.interruptions import Interruptions
+from tests.harness.service_node import Node
+from tests.harness.state_managers import T8
+from tests.policies import nodes
 
 SIGNALS = (signal.SIGHUP, signal.SIGTERM, signal.SIGINT)
 STEPS = {"connect", "mkdir", "fsync", "rename", "replace", "unlink", "rmdir"}  # each request and change of a file
@@ -32,7 +32,7 @@ class KilledError(Exception):
 def machine(tmp_path, monkeypatch):
     made = Node(tmp_path)
     monkeypatch.setattr(
-        "agent.commands.pin._create_host_clients", lambda socket: replace(made.host, interruptions=Interruptions())
+        "pinfold.commands.pin._create_host_clients", lambda socket: replace(made.host, interruptions=Interruptions())
     )
     with made.manager.listening():
         yield made
@@ -176,8 +176,8 @@ def test_a_signal_that_the_caller_ignores_does_not_stop_the_command(node):
 
 _COMMAND = """
 import fcntl, os, pathlib, sys, termios
-from agent import cli
-from agent.commands import pin
+from pinfold.commands import cli
+from pinfold.commands import pin
 folder, has_hangup = pathlib.Path(sys.argv[1]), sys.argv[2] == "True"
 pin._create_host_clients = lambda socket: pin.HostClients(pin.ControlClient(socket), pin.SystemdBus(folder), folder / "system")
 outer, terminal = os.openpty()

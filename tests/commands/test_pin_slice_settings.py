@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from agent.daemon.observe import host_workloads
-from agent.errors import AgentError
-from tests.support.service_node import Node
+from pinfold.daemon.pins import host_workloads
+from pinfold.errors import AgentError
+from tests.harness.service_node import Node
 
 GIB = 1 << 30
 

@@ -7,13 +7,13 @@ import json
 import pytest
 import yaml
 
-from agent.model.pod import CPU_PREFERENCES
+from pinfold.model.pod import CPU_PREFERENCES
 from tests.commands.explaining import pod_spec_with_limits, run  # noqa: F401 - a fixture
-from tests.node.machine.sysfs_machines import FIXTURES
-from tests.support.agents import pod_text, running
-from tests.support.files import copy_fixture
-from tests.support.sysfs_devices import add_devices
-from tests.support.workloads import workload
+from tests.harness.agents import pod_text, running
+from tests.harness.files import copy_fixture
+from tests.harness.sysfs_devices import add_devices
+from tests.harness.workloads import workload
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 # ruff: noqa: F811 - the tests take the imported fixture as an argument
 

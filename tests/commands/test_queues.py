@@ -8,9 +8,9 @@ import pytest
 import yaml
 from click.testing import CliRunner, Result
 
-from agent.commands.queues import command
-from agent.errors import AgentError
-from tests.accountant import clusters
+from pinfold.commands.queues import command
+from pinfold.errors import AgentError
+from tests.parts.queues.accountant import clusters
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster.yaml"
 

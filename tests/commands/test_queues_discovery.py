@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import main
-from agent.commands.agent_discovery import find_accountant
-from tests.support.agents import Agent, running
+from pinfold.commands.agent_discovery import find_accountant
+from pinfold.commands.cli import main
+from tests.harness.agents import Agent, running
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples/queues/cluster.yaml"
 

@@ -10,13 +10,13 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from agent.accountant.client import QueueClient, ServerAddress
-from agent.accountant.server import QueueServer
-from agent.cli import cli
-from agent.config.schema import QueuesSection
-from agent.errors import AgentError
-from agent.serve.loop import ServingLoop
-from tests.support.terminal import PINFOLD, in_terminal, too_wide
+from pinfold.commands.cli import cli
+from pinfold.config.schema import QueuesSection
+from pinfold.errors import AgentError
+from pinfold.parts.queues.accountant.client import QueueClient, ServerAddress
+from pinfold.parts.queues.accountant.server import QueueServer
+from pinfold.support.servers.loop import ServingLoop
+from tests.harness.terminal import PINFOLD, in_terminal, too_wide
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster.yaml"
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from agent.cli import main
+from pinfold.commands.cli import main
 from tests.mistakes.queue_host import queue_object
 
 

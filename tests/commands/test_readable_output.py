@@ -10,12 +10,12 @@ import click
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.commands.status import format_numa_table
-from agent.errors import AgentError
-from tests.accountant import clusters
-from tests.support.agents import TWO_SOCKETS, Agent, pod_text, queued_pod_text, running
-from tests.support.ports import reserve_port
+from pinfold.commands.cli import main
+from pinfold.commands.status import format_numa_table
+from pinfold.errors import AgentError
+from tests.harness.agents import TWO_SOCKETS, Agent, pod_text, queued_pod_text, running
+from tests.harness.ports import reserve_port
+from tests.parts.queues.accountant import clusters
 
 
 def test_numa_table_tells_a_cpu_id_from_a_count() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.shared import SELECTED
+from tests.harness.shared import SELECTED
 
 MACHINE = {"kind": "topology", "id": "one", "input": {"cpus": [{"id": 0, "core": 0, "socket": 0, "numa": 0}]}}
 PICK = {
@@ -26,7 +26,7 @@ def replay(*args: str, standard_input: bytes = b"") -> tuple[int, str, str]:
 
     It runs in a subprocess, so that its real stream encodings are tested.
     """
-    command = [sys.executable, "-m", "agent", "replay", *args]
+    command = [sys.executable, "-m", "pinfold", "replay", *args]
     done = subprocess.run(command, input=standard_input, capture_output=True, timeout=60, check=False)
     return done.returncode, done.stdout.decode(), done.stderr.decode()
 

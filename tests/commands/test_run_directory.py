@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import main
-from agent.commands.agent_discovery import (
+from pinfold.commands.agent_discovery import (
     CONTROL_SOCKET,
     PODRESOURCES_SOCKET,
     find_agent_directory,
@@ -24,23 +23,24 @@ from agent.commands.agent_discovery import (
     find_podresources_socket,
     register_agent_directory,
 )
-from agent.commands.run_directory import (
+from pinfold.commands.cli import main
+from pinfold.commands.run_directory import (
     build_directory_settings,
     find_free_port,
     prepare_directory,
     unpack_sample_machine,
     write_settings,
 )
-from agent.config.load import load
-from agent.config.schema import HTTPSection
-from agent.model.cpuset import CPUSet
-from agent.serve.control_client import ControlClient
-from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE
-from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
-from tests.support.forked import PINFOLD, run_pinfold, start_process
-from tests.support.marks import real_as_root
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from pinfold.config.load import load
+from pinfold.config.schema import HTTPSection
+from pinfold.daemon.control.client import ControlClient
+from pinfold.model.cpuset import CPUSet
+from tests.harness.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
+from tests.harness.forked import PINFOLD, run_pinfold, start_process
+from tests.harness.marks import real_as_root
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.topology.sysfs.sysfs_machines import EXAMPLE_ARCHIVE
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def steps(directory: Path, tmp_path: Path) -> Iterator[list[str]]:
 @real_as_root
 def test_suggested_commands_work_as_printed(directory: Path, steps: list[str], tmp_path: Path) -> None:
     assert [step.split()[0] for step in steps][-3:] == ["pinfold", "pinfold", "cp"]
-    script = f'pinfold() {{ {sys.executable} -m agent "$@"; }}\nset -e\n' + "\n".join(steps)
+    script = f'pinfold() {{ {sys.executable} -m pinfold "$@"; }}\nset -e\n' + "\n".join(steps)
     script += "\nuntil pinfold status -o name | grep example; do sleep 0.1; done"
     done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False)
     assert done.returncode == 0, done.stderr
@@ -250,7 +250,7 @@ def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: py
 
 def test_status_page_uses_another_port_only_if_the_default_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     default = reserve_port()
-    monkeypatch.setattr("agent.commands.run_directory.HTTPSection", lambda: HTTPSection(port=default))
+    monkeypatch.setattr("pinfold.commands.run_directory.HTTPSection", lambda: HTTPSection(port=default))
     assert find_free_port() == default
     with socket.create_server(("127.0.0.1", default)):
         assert find_free_port() not in (default, 0)

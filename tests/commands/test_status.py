@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.commands.pods import is_file_argument
-from agent.commands.status import format_node_status
-from agent.formats.parsing.documents import MAX_BYTES
-from tests.support.agents import Agent, pod_text, running
+from pinfold.commands.cli import main
+from pinfold.commands.pods import is_file_argument
+from pinfold.commands.status import format_node_status
+from pinfold.support.parsing.documents import MAX_BYTES
+from tests.harness.agents import Agent, pod_text, running
 
 
 @pytest.fixture(scope="module")
@@ -127,6 +127,6 @@ def test_file_above_the_agents_size_limit_is_explained(invoke, tmp_path: Path) -
 
 @pytest.mark.long(light=True)
 def test_status_starts_without_importing_the_policies_or_yaml():
-    program = "import sys, agent.cli, agent.commands.status; print(*sys.modules)"
+    program = "import sys, pinfold.commands.cli, pinfold.commands.status; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert [name for name in modules if name.startswith(("agent.policy", "yaml"))] == []
+    assert [name for name in modules if name.startswith(("pinfold.policies", "yaml"))] == []

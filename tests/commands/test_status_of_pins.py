@@ -7,10 +7,10 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from agent.commands import explain, pods, status
-from agent.errors import AgentError
-from agent.node.cgroups.errors import CgroupError
-from tests.support.service_node import Node
+from pinfold.commands import explain, pods, status
+from pinfold.enforcement.cgroups.errors import CgroupError
+from pinfold.errors import AgentError
+from tests.harness.service_node import Node
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import COMMANDS, main
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.agents import Agent, pod_text, running
-from tests.support.terminal import PINFOLD, in_terminal, too_wide
+from pinfold.commands.cli import COMMANDS, main
+from tests.harness.agents import Agent, pod_text, running
+from tests.harness.terminal import PINFOLD, in_terminal, too_wide
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 ROOT = Path(__file__).resolve().parents[2]
 QUEUES = str(ROOT / "examples/queues/cluster.yaml")
@@ -185,10 +185,10 @@ def test_each_fault_that_the_agent_finds_in_a_reload_has_its_own_line(shown, age
 
 
 def test_only_the_output_module_prints() -> None:
-    source = Path(inspect.getfile(main)).parent  # also if the wheel is tested
+    source = Path(inspect.getfile(main)).parents[1]  # also if the wheel is tested
     printing = {
         path.name
-        for path in (source / "cli.py", *source.glob("commands/*.py"), *source.glob("kubectl/*.py"))
+        for path in (source / "support/output.py", *source.glob("commands/*.py"), *source.glob("tools/[dk]*/*.py"))
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("print", "click.echo", "click.secho")
     }

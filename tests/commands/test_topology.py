@@ -8,8 +8,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from agent.cli import main
-from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES
+from pinfold.commands.cli import main
+from tests.topology.sysfs.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES
 
 
 def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:

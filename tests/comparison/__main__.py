@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import argparse
 import logging
-import subprocess
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.comparison.report import compare, start_decider
-from tests.release.earlier import COMMITS, PREVIOUS
-from tests.systemd.cache import REPOSITORY
+import pytest
+
+from tests.comparison.report import compare, extract_decider, start_decider
+from tests.release.earlier import PREVIOUS
 
 
 def main() -> int:
@@ -28,16 +29,10 @@ def main() -> int:
     with ExitStack() as stack:
         deciders = []
         for name in filter(None, (arguments.old, arguments.new)):
-            archive = subprocess.run(
-                ["git", "archive", COMMITS.get(name, name), "agent"],
-                cwd=REPOSITORY,
-                stdout=subprocess.PIPE,
-                check=False,
-            )
-            if archive.returncode:
+            try:
+                tree = extract_decider(name, Path(stack.enter_context(TemporaryDirectory())))
+            except pytest.skip.Exception:
                 parser.error(f"{name} is neither a release nor a commit of this checkout")
-            tree = stack.enter_context(TemporaryDirectory())
-            subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
             deciders.append(stack.enter_context(start_decider(tree)))
         report = compare(range(*arguments.seeds), *deciders)
     print(report)

@@ -1,6 +1,6 @@
-"""Makes one decision with whichever package `agent` is imported. As a program, it does so for each line of its input.
+"""Makes one decision. As a program, it does so for each line of its input.
 
-It must also run with earlier releases, so a question consists of their stored formats and of plain values.
+Each side of a comparison runs the copy in its own commit, so a question consists of stored formats and plain values.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from functools import lru_cache
 from pathlib import Path
 from types import SimpleNamespace
 
-from agent.daemon.decide.state import NodeRules, StateManager
-from agent.formats.stored.state import decode, encode
-from agent.formats.workloads.pods import decode_pod
-from agent.model.podresources import NodeDevices
-from agent.model.quantity import Quantity
-from agent.model.resource_claims import ClaimedDevice, PodClaims
-from agent.node.state.files import FileOps
-from agent.policy.managers import policy_in_force, start
-from agent.policy.node_fit import NodeCapacity
-from agent.policy.reconcile.devices import misaligned
-from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.resize.state import Actuation
-from agent.replay.node import decode_config
-from agent.replay.runner import decode_machine
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats.state import decode, encode
+from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.model.devices import NodeDevices
+from pinfold.model.quantity import Quantity
+from pinfold.model.resource_claims import ClaimedDevice, PodClaims
+from pinfold.pods.formats.pods import decode_pod
+from pinfold.policies.managers import policy_in_force, start
+from pinfold.policies.node_fit import NodeCapacity
+from pinfold.policies.resize.state import Actuation
+from pinfold.reconcile.devices import misaligned
+from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.records.node import decode_config
+from pinfold.tools.replay.runner import decode_machine
 
 NO_DISK = SimpleNamespace(path=Path("/nonexistent/pinfold_state"), files=FileOps(), save=lambda state: None)
 

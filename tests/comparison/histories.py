@@ -7,17 +7,17 @@ from collections import Counter
 from dataclasses import replace
 from itertools import product
 
-from agent.formats.stored.decision_record import encode_config, topology_record
-from agent.formats.stored.state import decode, encode
-from agent.formats.workloads.pods import encode_pod
-from agent.model.cpuset import CPUSet
-from agent.model.state import State
-from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.lifetime_model import HUGE, OPTIONS, Life, init_containers, lasting
-from tests.policy.resizing import capacity
-from tests.support.nodes import GIB, machine
-from tests.support.pods import amounts
-from tests.support.states import EPOCH
+from pinfold.checkpoints.formats.state import decode, encode
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import State
+from pinfold.pods.formats.pods import encode_pod
+from pinfold.reconcile.records.decisions import encode_config, topology_record
+from tests.harness.nodes import GIB, machine
+from tests.harness.pods import amounts
+from tests.harness.states import EPOCH
+from tests.policies.cpu_machines import regular
+from tests.reconcile.lifetime_model import HUGE, OPTIONS, Life, init_containers, lasting
+from tests.reconcile.resizing import capacity
 
 CHART = {"topology_policy": "best-effort", "topology_scope": "container", "memory_policy": "None"}
 STATIC = CHART | {"memory_policy": "Static"}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from agent.model.cpuset import node_ids
-from agent.model.state import ResizeState, nodes_of
-from tests.policy.reconcile.lifetime_model import lasting, peak_of
+from pinfold.model.cpuset import node_ids
+from pinfold.model.state import ResizeState, nodes_of
+from tests.reconcile.lifetime_model import lasting, peak_of
 
 NOT_ADMITTED = "not admitted"
 # These measures of a round trip rank below the others.

@@ -19,8 +19,12 @@ from tests.comparison.histories import History, read_state
 from tests.comparison.measures import NEW_MARK, NEXT_POD, NOT_ADMITTED, count_by_node, describe, measure
 from tests.comparison.round_trips import NEXT, RESIZED, RoundTrip
 from tests.comparison.trades import TRADES, Trade
+from tests.release.earlier import COMMITS, extract_release, find_import_root
 
 VERDICTS = ("better", "traded", "equal", "worse")
+DECIDER = "tests/comparison/decider.py"
+OLDEST_DECIDER = "0.9.0"  # it also runs with the releases before it
+RELEASES_BEFORE = list(COMMITS)[: list(COMMITS).index(OLDEST_DECIDER)]
 
 
 def convert_to_schema_3(state: str) -> str:
@@ -37,11 +41,17 @@ def convert_to_schema_3(state: str) -> str:
     return f'{{"schema":3,"bytes":{len(line)},"sha256":"{digest}"}}\n{line}\n'
 
 
+def extract_decider(name: str, directory: Path) -> Path:
+    """Extract the source and the decider of a commit or a release, and return the directory."""
+    extract_release(name, directory, "agent")
+    return extract_release(OLDEST_DECIDER if name in RELEASES_BEFORE else name, directory, DECIDER)
+
+
 @contextmanager
 def start_decider(tree):
-    """Yield a function like `decider.answer`, which uses the package `agent` in this directory."""
-    command, environment = [sys.executable, decider.__file__], {**os.environ, "PYTHONPATH": str(tree)}
-    has_schema_3 = any("\nSCHEMA = 3\n" in path.read_text() for path in Path(tree).rglob("state.py"))
+    """Yield a function like `decider.answer`, which uses the source and the decider in this directory."""
+    command, environment = [sys.executable, tree / DECIDER], {**os.environ, "PYTHONPATH": str(find_import_root(tree))}
+    has_schema_3 = any("\nSCHEMA = 3\n" in path.read_text() for path in tree.rglob("state.py"))
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
 
         def decide(question):

@@ -9,8 +9,8 @@ from copy import copy
 from random import Random
 
 from tests.comparison.histories import read_state
-from tests.support.nodes import named
-from tests.support.pods import app, guaranteed, init, sidecar, sized
+from tests.harness.nodes import named
+from tests.harness.pods import app, guaranteed, init, sidecar, sized
 
 RESIZED, NEXT = "resized", "next"
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.comparison.measures import NEW_MARK, NEXT_POD
-from tests.comparison.report import compare, start_decider
-from tests.release.earlier import PREVIOUS, extract_release
+from tests.comparison.report import compare, extract_decider, start_decider
+from tests.release.earlier import PREVIOUS
 
 pytestmark = pytest.mark.long
 
 
 def test_every_loss_against_the_previous_release_is_listed(tmp_path):
-    with start_decider(extract_release(PREVIOUS, tmp_path, "agent")) as previous:
+    with start_decider(extract_decider(PREVIOUS, tmp_path)) as previous:
         report = compare(range(28), previous)
     assert not report.has_failed, str(report)
     assert report.verdicts.total() > 500
@@ -32,8 +32,8 @@ def test_the_comparison_finds_what_a_release_has_made_worse(tmp_path, old, new, 
     (tmp_path / old).mkdir()
     (tmp_path / new).mkdir()
     with (
-        start_decider(extract_release(old, tmp_path / old, "agent")) as before,
-        start_decider(extract_release(new, tmp_path / new, "agent")) as after,
+        start_decider(extract_decider(old, tmp_path / old)) as before,
+        start_decider(extract_decider(new, tmp_path / new)) as after,
     ):
         report = compare(seeds, before, after, trades=[])
     assert losses <= report.unlisted, str(report)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
-from agent.model.derived import without_key
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.derived import without_key
 
 FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
 WORDS = "state.pinfold.dev/obligations"

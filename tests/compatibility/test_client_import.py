@@ -10,17 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from agent import __version__
-from tests.support.agents import pod_text, running
+from pinfold import __version__
+from tests.harness.agents import pod_text, running
 
 OWN_AGENT = 'print("own agent imported")\nNAME = "own"\n'
 IMPORT_CLIENT = """\
 import sys
-before = list(sys.path), {name: dict(vars(each)) for name, each in sys.modules.items() if name.split(".")[0] == "agent"}
 from pinfold.client import NodeNow, connect, watch
 from pinfold.proto import Pod, StatusRequest
-after = list(sys.path), {name: dict(vars(each)) for name, each in sys.modules.items() if name.split(".")[0] == "agent"}
-assert before == after
 """
 CALL_AGENT = """\
 import pickle
@@ -52,15 +49,9 @@ def run_script(path: Path, source: str, *arguments: Path, **environment: str) ->
     return result.stdout.splitlines()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("own_file", ["agent.py", "agent/__init__.py"])
-@pytest.mark.parametrize("first_import", ["", "import agent\n"], ids=["pinfold first", "agent first"])
-def test_client_import_does_not_disturb_user_module_named_agent(
-    own_file: str, first_import: str, socket: Path, tmp_path: Path
-) -> None:
-    (tmp_path / own_file).parent.mkdir(exist_ok=True)
-    (tmp_path / own_file).write_text(OWN_AGENT)
-    source = f"{first_import}{IMPORT_CLIENT}import agent\nprint(agent.NAME)\n{CALL_AGENT}"
+def test_client_works_beside_a_module_named_agent(socket: Path, tmp_path: Path) -> None:
+    (tmp_path / "agent.py").write_text(OWN_AGENT)
+    source = f"{IMPORT_CLIENT}import agent\nprint(agent.NAME)\n{CALL_AGENT}"
     assert run_script(tmp_path / "main.py", source, socket) == ["own agent imported", "own", "db"]
 
 
@@ -81,26 +72,15 @@ def test_package_has_the_version_and_runs_the_command(has_own_agent: bool, tmp_p
     assert result.stdout.split()[:2] == ["pinfold", __version__]
 
 
-def test_user_package_named_agent_does_not_resolve_to_pinfold_submodules(socket: Path, tmp_path: Path) -> None:
-    (tmp_path / "agent").mkdir()
-    for name in ("__init__", "client", "proto"):
-        (tmp_path / "agent" / f"{name}.py").write_text('NAME = "own"\n')
-    source = f"import agent.client\n{IMPORT_CLIENT}import agent.proto\nprint(agent.client.NAME, agent.proto.NAME)\n"
-    assert run_script(tmp_path / "main.py", source + CALL_AGENT, socket) == ["own own", "db"]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("order", ["pinfold.client, agent.client", "agent.client, pinfold.client"])
-def test_pinfold_and_agent_packages_export_the_same_client_objects(order: str, tmp_path: Path) -> None:
-    source = f"""\
-import {order}
-from agent.proto import node_v1_pb2
-assert pinfold.client.__all__ == agent.client.__all__
-assert all(getattr(pinfold.client, name) is getattr(agent.client, name) for name in agent.client.__all__)
-assert all(getattr(pinfold.proto, name) is getattr(node_v1_pb2, name) for name in node_v1_pb2.DESCRIPTOR.message_types_by_name)
-print(agent.client.NodeNow.__module__)
+def test_proto_lists_and_exports_every_message_of_the_node_service(tmp_path: Path) -> None:
+    source = """\
+import pinfold.proto
+from pinfold.proto import *
+from pinfold.proto import node_v1_pb2
+names = node_v1_pb2.DESCRIPTOR.message_types_by_name
+print(all(globals()[name] is getattr(node_v1_pb2, name) for name in names), {*names, "PodResources"} <= {*dir(pinfold.proto)})
 """
-    assert run_script(tmp_path / "main.py", source) == ["agent.client"]
+    assert run_script(tmp_path / "main.py", source) == ["True True"]
 
 
 @pytest.mark.long

@@ -8,16 +8,16 @@ import sys
 
 import pytest
 
-from agent.fleet.output import build_pod_output
-from agent.fleet.pods import decode_fleet_pod
-from agent.fleet.room import NO_CPUS
-from agent.queues.accounting.node_report import decode_report
-from tests.device_plugin.node import plugin_node
-from tests.fleet.agents import Worker, node_view
-from tests.fleet.fitting import GPU, fit
+from pinfold.parts.queues.accounting.node_report import decode_report
+from pinfold.parts.scheduler.rules.room import NO_CPUS
+from pinfold.tools.kubectl.rules.output import build_pod_output
+from pinfold.tools.kubectl.rules.pods import decode_fleet_pod
+from tests.harness.extender_cluster import Cluster
+from tests.harness.waiting import wait_for_value
+from tests.occupancy.cluster.agents import Worker, node_view
+from tests.parts.device_plugin.node import plugin_node
 from tests.release.earlier import PREVIOUS, extract_release
-from tests.support.extender_cluster import Cluster
-from tests.support.waiting import wait_for_value
+from tests.tools.kubectl.rules.fitting import GPU, fit
 
 pytestmark = pytest.mark.real  # for the git history
 

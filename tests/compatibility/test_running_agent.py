@@ -10,10 +10,10 @@ import tarfile
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.harness.forked import run_pinfold
 from tests.release.earlier import PREVIOUS, extract_release
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
-from tests.support.forked import run_pinfold
 
 pytestmark = pytest.mark.real  # for the git history
 MISMATCH = f"but this command is version {__version__}"

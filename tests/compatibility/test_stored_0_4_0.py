@@ -7,29 +7,29 @@ import shutil
 
 import pytest
 
-from agent.fleet.admission_inputs import decode_admission_inputs, encode_admission_inputs
-from agent.fleet.allocation_details import decode_allocation_details
-from agent.fleet.allocations import decode_allocations
-from agent.fleet.nodes import decode_published_topology
-from agent.fleet.status import PodState, decode_pod_status
-from agent.formats.parsing.fields import Field
-from agent.formats.stored import state as state_file
-from agent.formats.stored.decision_record import with_core_facts
-from agent.model.podresources import NodeDevices
-from agent.model.state import ResizeState
-from agent.node.cgroups.drop_ins import TRANSIENT_UNITS, DropIns
-from agent.node.state.evictions import EvictionsFile
-from agent.node.state.files import FileOps
-from agent.policy.cgroups.settings import Settings
-from agent.policy.cgroups.systemd_units import assignments_of
-from agent.policy.pods.cpu_preferences import granted_preferences
-from agent.policy.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
-from agent.queues.accounting.node_report import decode_report
-from agent.queues.rules.charge import NANO, NO_AMOUNTS
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS, DropIns
+from pinfold.enforcement.rules.systemd_units import assignments_of
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.devices import NodeDevices
+from pinfold.model.state import ResizeState
+from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs, encode_admission_inputs
+from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
+from pinfold.occupancy.annotations.allocations import decode_allocations
+from pinfold.occupancy.annotations.status import PodState, decode_pod_status
+from pinfold.occupancy.cluster.nodes import decode_published_topology
+from pinfold.parts.queues.accounting.node_report import decode_report
+from pinfold.parts.queues.rules.charge import NANO, NO_AMOUNTS
+from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.policies.pods.cpu_preferences import granted_preferences
+from pinfold.reconcile.records.decisions import with_core_facts
+from pinfold.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
+from pinfold.support.parsing.fields import Field
 from tests.compatibility.stored import FIXTURES, as_text, assert_nothing_lost, cpus
-from tests.daemon.queued_host import QueuedHost, queue
-from tests.fleet.agents import Worker
-from tests.support.service_node import Node
+from tests.harness.service_node import Node
+from tests.occupancy.cluster.agents import Worker
+from tests.parts.teams.queued_host import QueuedHost, queue
 
 STORED = FIXTURES / "stored-0.4.0"
 GPU = "example.com/gpu"

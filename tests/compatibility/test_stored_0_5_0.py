@@ -7,18 +7,18 @@ import shutil
 
 import pytest
 
-from agent.formats.stored import state as state_file
-from agent.node.services import lacks_inhibitor_check
-from agent.node.state.evictions import EvictionsFile
-from agent.node.state.files import FileOps
-from agent.node.state.holds import inhibitor_path, list_inhibitors
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.pins.inhibitors import inhibitor_path, list_inhibitors
+from pinfold.pins.services import lacks_inhibitor_check
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
-from tests.daemon.queued_host import QueuedHost, queue
-from tests.device_plugin.node import plugin_node
+from tests.harness.claim_node import APIServer, agent_of, pinned
+from tests.harness.service_node import Node
+from tests.harness.waiting import wait_for_value
 from tests.mistakes.queue_host import FileHost, queue_object
-from tests.support.claim_node import APIServer, agent_of, pinned
-from tests.support.service_node import Node
-from tests.support.waiting import wait_for_value
+from tests.parts.device_plugin.node import plugin_node
+from tests.parts.teams.queued_host import QueuedHost, queue
 
 STORED = FIXTURES / "stored-0.5.0"
 

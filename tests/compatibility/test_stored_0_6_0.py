@@ -7,20 +7,20 @@ import shutil
 
 import pytest
 
-from agent.formats.stored import state as state_file
-from agent.model.eviction import SavedUnit
-from agent.model.state import Obligation
-from agent.node.state.evictions import EvictionsFile
-from agent.node.state.files import FileOps
-from agent.node.state.late_starts import LateStartsFile
-from agent.policy.cgroups.names import ContainerCgroup
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.eviction import SavedUnit
+from pinfold.model.state import Obligation
+from pinfold.parts.teams.evictions import EvictionsFile
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, cpus
-from tests.daemon.queued_host import QueuedHost, queue
-from tests.device_plugin.node import plugin_node
-from tests.kube.servers import pod
-from tests.kube.sources.pods_service import Kubelet, serving
-from tests.support.agents import TWO_SOCKETS, Agent, launched
-from tests.support.waiting import wait_for_value
+from tests.harness.agents import TWO_SOCKETS, Agent, launched
+from tests.harness.waiting import wait_for_value
+from tests.parts.device_plugin.node import plugin_node
+from tests.parts.teams.queued_host import QueuedHost, queue
+from tests.pods.sources.pods_service import Kubelet, serving
+from tests.support.kube.servers import pod
 
 STORED = FIXTURES / "stored-0.6.0"
 

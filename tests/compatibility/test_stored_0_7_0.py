@@ -6,20 +6,20 @@ import json
 import shutil
 from dataclasses import asdict
 
-from agent.formats.stored import state as state_file
-from agent.node.cgroups.drop_ins import TRANSIENT_UNITS, DropIns
-from agent.node.state.files import FileOps
-from agent.node.state.last_failure import read_failure
-from agent.node.state.late_starts import LateStartsFile
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cgroups.settings import Settings
-from agent.policy.cgroups.systemd_units import assignments_of
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS, DropIns
+from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.enforcement.rules.systemd_units import assignments_of
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.cgroup_settings import Settings
+from pinfold.startup.last_failure import read_failure
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, cpus
-from tests.kube.servers import pod, served
-from tests.serve.kubelets import Kubelet, device, holding, serving
-from tests.support.agents import TWO_SOCKETS, Agent, running
-from tests.support.device_node import GPU, Node
-from tests.support.forked import run_pinfold
+from tests.harness.agents import TWO_SOCKETS, Agent, running
+from tests.harness.device_node import GPU, Node
+from tests.harness.forked import run_pinfold
+from tests.podresources.kubelets import Kubelet, device, holding, serving
+from tests.support.kube.servers import pod, served
 
 STORED = FIXTURES / "stored-0.7.0"
 SLICE = "kubepods-poddb.slice"

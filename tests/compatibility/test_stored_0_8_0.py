@@ -9,20 +9,20 @@ from dataclasses import replace
 import jsonschema
 import pytest
 
-from agent.display.occupancy_text import format_pod_sizes
-from agent.formats.stored import state as state_file
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.queues.accounting.node_report import decode_report
-from agent.queues.rules.charge import NANO
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.occupancy.display.text import format_pod_sizes
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.parts.queues.accounting.node_report import decode_report
+from pinfold.parts.queues.rules.charge import NANO
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost
 from tests.daemon.enforce.memory_node import STATIC, mems, run
 from tests.daemon.scripted_node import Node, iterate
-from tests.kube.report_cluster import Cluster, writing
-from tests.kube.sources.pods_service import Kubelet, serving
-from tests.policy.reconcile.granted_node import Node as GrantedNode
-from tests.policy.resizing import capacity
-from tests.support.agents import running
-from tests.support.waiting import wait_until
+from tests.harness.agents import running
+from tests.harness.waiting import wait_until
+from tests.occupancy.delivery.report_cluster import Cluster, writing
+from tests.pods.sources.pods_service import Kubelet, serving
+from tests.reconcile.granted_node import Node as GrantedNode
+from tests.reconcile.resizing import capacity
 
 STORED = FIXTURES / "stored-0.8.0"
 

@@ -7,18 +7,18 @@ import shutil
 
 import pytest
 
-from agent.fleet.allocation_details import decode_allocation_details
-from agent.formats.stored import state as state_file
-from agent.model.eviction import SavedUnit
-from agent.node.state.evictions import EvictionsFile
-from agent.node.state.files import FileOps
-from agent.node.state.holds import list_inhibitors
-from agent.policy.reconcile.observation import DesiredPod
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.model.eviction import SavedUnit
+from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
+from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.pins.inhibitors import list_inhibitors
+from pinfold.reconcile.observation import DesiredPod
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
-from tests.daemon.queued_host import QueuedHost, queue
-from tests.kube.sources.pods_service import Kubelet, serving
-from tests.policy.reconcile.granted_node import Node
-from tests.support.agents import running
+from tests.harness.agents import running
+from tests.parts.teams.queued_host import QueuedHost, queue
+from tests.pods.sources.pods_service import Kubelet, serving
+from tests.reconcile.granted_node import Node
 
 STORED = FIXTURES / "stored-0.9.0"
 

@@ -9,31 +9,38 @@ from datetime import UTC, datetime
 
 import pytest
 
-from agent.accountant.store import AccountantStore, JournalStatus
-from agent.fleet.admission_inputs import decode_admission_inputs, encode_admission_inputs
-from agent.fleet.allocations import ALLOCATIONS, decode_allocations
-from agent.fleet.nodes import decode_published_topology
-from agent.fleet.status import AgentMode, AgentStatus, ContainerPinning, PodPinning, PodState, decode_pod_status
-from agent.formats.served.heartbeat import Heartbeat
-from agent.formats.stored import state as state_file
-from agent.model.occupancy import STATUS_ANNOTATION, NodePolicies
-from agent.model.podresources import NodeDevices
-from agent.model.state import Epoch, ResizeState
-from agent.node.state.files import FileOps
-from agent.node.state.host_record import HostRecordFile
-from agent.node.state.late_starts import LateStartsFile
-from agent.node.state.mode import Mode, ModeFile
-from agent.node.state.report_epoch import ReportEpoch
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.host_isolation import IsolationTarget, OriginalHostAffinities, SavedAffinity
-from agent.policy.reconcile.late_starts import LatePinnedContainers
-from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens
-from agent.queues.accounting.ledger import Reservation
-from agent.queues.accounting.node_report import decode_report, encode_report
-from agent.queues.rules.resize_admission import CPUMemory
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats import state as state_file
+from pinfold.checkpoints.mode import Mode, ModeFile
+from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.isolation.host_record import HostRecordFile
+from pinfold.isolation.rules.cpus import IsolationTarget, OriginalHostAffinities, SavedAffinity
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.devices import NodeDevices
+from pinfold.model.occupancy import STATUS_ANNOTATION, NodePolicies
+from pinfold.model.state import Epoch, ResizeState
+from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs, encode_admission_inputs
+from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
+from pinfold.occupancy.annotations.status import (
+    AgentMode,
+    AgentStatus,
+    ContainerPinning,
+    PodPinning,
+    PodState,
+    decode_pod_status,
+)
+from pinfold.occupancy.cluster.nodes import decode_published_topology
+from pinfold.occupancy.delivery.epoch import ReportEpoch
+from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.parts.queues.accountant.store import AccountantStore, JournalStatus
+from pinfold.parts.queues.accounting.ledger import Reservation
+from pinfold.parts.queues.accounting.node_report import decode_report, encode_report
+from pinfold.parts.queues.rules.resize_admission import CPUMemory
+from pinfold.reconcile.late_starts import LatePinnedContainers
+from pinfold.reconcile.tokens.cpu_tokens import decide_tokens
 from tests.compatibility.stored import FIXTURES, as_text, assert_nothing_lost, cpus
-from tests.fleet.agents import Worker
-from tests.support.service_node import SLICE, Node
+from tests.harness.service_node import SLICE, Node
+from tests.occupancy.cluster.agents import Worker
 
 STORED = FIXTURES / "stored-0.2.0"
 STORED_0_3 = FIXTURES / "stored-0.3.0"

@@ -10,13 +10,13 @@ from importlib.resources import files
 import pytest
 import yaml
 
-from agent.client import connect_pod_resources
-from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
+from pinfold.client import connect_pod_resources
+from pinfold.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
 from tests.e2e import unusual_pods
-from tests.kube.servers import pod
-from tests.kube.sources.pods_service import Kubelet, serving
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
+from tests.pods.sources.pods_service import Kubelet, serving
 from tests.release.earlier import PREVIOUS, extract_release
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
+from tests.support.kube.servers import pod
 
 pytestmark = pytest.mark.real  # for the git history
 POLICIES = {
@@ -125,7 +125,7 @@ def test_pod_that_0_5_0_has_left_short_without_a_mark_is_marked_and_gets_the_res
         with launched(current):
             current.until(lambda status: status["pods"][0]["degraded"])
             assert allocations(current) == before
-            explained = run(None, "-m", "agent", "explain", "db", "--socket", str(tmp_path / "control.sock"))
+            explained = run(None, "-m", "pinfold", "explain", "db", "--socket", str(tmp_path / "control.sock"))
             assert "degraded (ResizeDoesNotFit)" in explained
             kubelet.remove("uid-job")
             assert not until_pods(current, 1)["pods"][0]["degraded"]
@@ -188,7 +188,7 @@ def test_kubernetes_pods_keep_their_allocations(tmp_path, previous):
 def test_host_with_queues_keeps_its_allocations_evictions_and_mode_after_a_reclaim(tmp_path, previous):
     queues = {
         "enabled": True,
-        "objects": [str(files("agent.examples") / "queues.yaml")],
+        "objects": [str(files("pinfold.tools.examples") / "queues.yaml")],
         "api": {"port": 0},
         "queuePriorityInQuotaReclaim": True,
         "stateDirectory": str(tmp_path / "accountant"),
@@ -213,4 +213,4 @@ def test_host_with_queues_keeps_its_allocations_evictions_and_mode_after_a_recla
         (kept,) = status["evictions"]
         assert kept.items() >= eviction.items()
     assert_nothing_set_aside(current)
-    run({}, "-m", "agent", "replay", "--check", *map(str, current.state.glob("decisions*")))
+    run({}, "-m", "pinfold", "replay", "--check", *map(str, current.state.glob("decisions*")))

@@ -8,10 +8,10 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.commands.config import check
-from agent.model.cpuset import CPUSet
+from pinfold.commands.config import check
+from pinfold.model.cpuset import CPUSet
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.release.earlier import COMMITS
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
 
 STORED = Path(__file__).resolve().parents[2] / "fixtures/configurations"
 CONFIGURATIONS = [

@@ -10,15 +10,15 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from agent.commands.config import command
-from agent.commands.options import parse_config_overrides
-from agent.config.load import ConfigError, LoadedConfig, load
-from agent.config.schema import Config
-from agent.config.yaml_file import MAX_VALUES, read_yaml
-from agent.model.quantity import Quantity
-from agent.setup.managers import compute_reserved_resources
-from tests.policy.cpu_machines import regular
-from tests.support.nodes import GIB, machine
+from pinfold.commands.config import command
+from pinfold.commands.options import parse_config_overrides
+from pinfold.config.load import ConfigError, LoadedConfig, load
+from pinfold.config.schema import Config
+from pinfold.config.setup.managers import compute_reserved_resources
+from pinfold.config.yaml_file import MAX_VALUES, read_yaml
+from pinfold.model.quantity import Quantity
+from tests.harness.nodes import GIB, machine
+from tests.policies.cpu_machines import regular
 
 
 def loaded(directory: Path, text: str, *set_flags: str, **drop_ins: str) -> LoadedConfig:

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver
-from tests.kube.servers import Answer, Asked, pod, pod_list, served
-from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.node.cgroups.containerd import Containerd
-from tests.support.agents import Agent, running
-from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
-from tests.support.waiting import wait_until
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.pod import QOSClass
+from tests.enforcement.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.enforcement.runtime.containerd import Containerd
+from tests.harness.agents import Agent, running
+from tests.harness.cgroup_paths import pod_cgroup, qos_cgroup
+from tests.harness.waiting import wait_until
+from tests.support.kube.servers import Answer, Asked, pod, pod_list, served
 
 FIRST_ACT = "busybox grep Cpus_allowed_list /proc/self/status"
 

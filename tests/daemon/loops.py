@@ -6,18 +6,18 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from agent.daemon.connections import LoopInputs, LoopOutputs
-from agent.daemon.decide.state import StateManager
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.inbox import Inbox
-from agent.daemon.loop import Daemon
-from agent.daemon.observe.host_workloads import PinWatch
-from agent.daemon.observe.observer import PodSources
-from agent.daemon.publish.publisher import Publisher
-from agent.kube.sources.source import SourceView
-from agent.serve.health import HealthChecks
-from agent.serve.node_view import NodeSnapshots
-from agent.serve.series import Counters
+from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.daemon.decide.state import StateManager
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.inbox import Inbox
+from pinfold.daemon.loop import Daemon
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.daemon.pins.host_workloads import PinWatch
+from pinfold.daemon.publish.publisher import Publisher
+from pinfold.pods.sources.source import SourceView
+from pinfold.status.node_view import NodeSnapshots
+from pinfold.status.series import Counters
+from pinfold.support.servers.health import HealthChecks
 
 
 @contextmanager

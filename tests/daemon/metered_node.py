@@ -9,16 +9,16 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.observe.interference import InterferenceMeter
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics
-from agent.serve.node_view import NodeSnapshots
-from agent.serve.series import Counters
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.observe.interference import InterferenceMeter
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
+from pinfold.status.metrics import NodeCollector, NodeMetricsInput, format_metrics
+from pinfold.status.node_view import NodeSnapshots
+from pinfold.status.series import Counters
 from tests.daemon.loops import looping
 from tests.daemon.scripted_node import Node
-from tests.support.state_managers import rules, started
+from tests.harness.state_managers import rules, started
 
 PERIOD = 10.0
 

@@ -8,24 +8,24 @@ from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
 
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.files import TimeLimitedCgroupFiles
-from agent.node.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
-from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.node.cgroups.recording import RecordingCgroupFiles
-from agent.policy.cgroups.names import Driver, KubepodsCgroup
-from agent.policy.cgroups.settings import Settings, quota_of
-from agent.policy.feature_gates import FeatureGates
-from agent.process.bounded_calls import BoundedCalls
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.files import TimeLimitedCgroupFiles
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
+from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
+from pinfold.enforcement.cgroups.recording import RecordingCgroupFiles
+from pinfold.model.cgroup_names import Driver, KubepodsCgroup
+from pinfold.model.cgroup_settings import Settings, quota_of
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import QOSClass
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.policies.feature_gates import FeatureGates
+from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
-from tests.kube import servers
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.support.state_managers import rules, started
-from tests.support.waiting import wait_until
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.harness.state_managers import rules, started
+from tests.harness.waiting import wait_until
+from tests.support.kube import servers
 
 GUARANTEED = QOSClass.GUARANTEED
 

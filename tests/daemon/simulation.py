@@ -21,38 +21,38 @@ from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
-from agent.config.load import load
-from agent.daemon.connections import LoopInputs, LoopOutputs
-from agent.daemon.decide.rules import ConfiguredRules
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
-from agent.daemon.initial_state import load_saved_state
-from agent.daemon.loop import Daemon
-from agent.daemon.observe.host_workloads import PinWatch
-from agent.daemon.observe.observer import PodSources
-from agent.daemon.publish.publisher import Publisher
-from agent.daemon.publish.report import Reporter
-from agent.daemon.queries import QUERIES
-from agent.formats.stored.state import decode
-from agent.model.cpuset import CPUSet
-from agent.model.machine import Machine
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.tasks import TaskFinder
-from agent.node.machine.topology import read_topology
-from agent.node.state.files import FileOps
-from agent.node.state.mode import ModeFile
-from agent.node.state.store import NAME, StateStore
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.discovery import policy_machine
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.process.bounded_calls import BoundedCalls
-from agent.serve.health import HealthChecks
-from agent.serve.node_view import NodeSnapshots
-from agent.serve.series import Counters
 from benchmarks.soak.memory_groups import MemoryGroups
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.files import dump_yaml, read_files, write_files
-from tests.support.machines import read_machine
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.formats.state import decode
+from pinfold.checkpoints.mode import ModeFile
+from pinfold.checkpoints.store import NAME, StateStore
+from pinfold.config.load import load
+from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.daemon.decide.rules import ConfiguredRules
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.inbox import ChangedInput, ControlRequest, Inbox
+from pinfold.daemon.initial_state import load_saved_state
+from pinfold.daemon.loop import Daemon
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.daemon.pins.host_workloads import PinWatch
+from pinfold.daemon.publish.publisher import Publisher
+from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.requests.queries import QUERIES
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.tasks import TaskFinder
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.cpuset import CPUSet
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.status.node_view import NodeSnapshots
+from pinfold.status.series import Counters
+from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.servers.health import HealthChecks
+from pinfold.topology.discovery import policy_machine
+from pinfold.topology.machine import Machine
+from pinfold.topology.sysfs.reader import read_topology
+from tests.harness.files import dump_yaml, read_files, write_files
+from tests.harness.machines import read_machine
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 GIB = 1 << 30
 FAULTS = ("slow", "full", "unflushed")

@@ -6,10 +6,10 @@ import hashlib
 import json
 from pathlib import Path
 
-from agent.daemon.initial_state import load_saved_state
-from agent.formats.stored.state import SCHEMA
-from agent.node.state.store import StateStore
-from tests.support.state_managers import rules
+from pinfold.checkpoints.formats.state import SCHEMA
+from pinfold.checkpoints.store import StateStore
+from pinfold.daemon.initial_state import load_saved_state
+from tests.harness.state_managers import rules
 
 
 def put(directory: Path, state: object) -> None:

@@ -7,17 +7,17 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import PurePosixPath
 
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.inheritance import Inheritance
-from agent.model.pod import QOSClass
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.files import TimeLimitedCgroupFiles
-from agent.node.cgroups.hierarchy import write_cpus_in_batch
-from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.node.cgroups.units import UnitWriter
-from agent.process.bounded_calls import BoundedCalls
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.files import TimeLimitedCgroupFiles
+from pinfold.enforcement.cgroups.hierarchy import write_cpus_in_batch
+from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
+from pinfold.enforcement.cgroups.units import UnitWriter
+from pinfold.enforcement.inheritance import Inheritance
+from pinfold.model.pod import QOSClass
+from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.scripted_node import Node, iterate
-from tests.node.cgroups.scripted_units import Subtree
+from tests.enforcement.cgroups.scripted_units import Subtree
 
 OLD_LINUX = (5, 10)
 KERNELS = [OLD_LINUX, (6, 1), (7, 3)]

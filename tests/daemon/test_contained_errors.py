@@ -9,32 +9,32 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from agent.config.schema import Config
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.host_isolation import HostIsolation
-from agent.daemon.enforce.own_cgroups import ContainedSlices
-from agent.daemon.observe import confined_units
-from agent.daemon.observe.confined_units import ConfinedUnits
-from agent.daemon.publish.startup_taint import StartupTaint
-from agent.daemon.publish.tokens import TokenAdvertiser
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.problems import Problem
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.kubepods import KubeletCgroups
+from pinfold.config.schema import Config
+from pinfold.daemon.enforce.host_isolation import HostIsolation
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.pins import confined_units
+from pinfold.daemon.pins.confined_units import ConfinedUnits
+from pinfold.daemon.publish.startup_taint import StartupTaint
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
+from pinfold.model.problems import Problem
+from pinfold.parts.device_plugin.feature import TokenAdvertiser
+from pinfold.pins.exec_cgroups import ExecCgroups
+from pinfold.pins.own_cgroups import ContainedSlices
+from pinfold.pods.sources.listed_pods import PodCache
 from tests.daemon.scripted_node import Node
 from tests.daemon.simulation import Simulation
-from tests.node.host.scripted_host import ScriptedHost
-from tests.support.agents import pod_text
-from tests.support.waiting import wait_until
+from tests.harness.agents import pod_text
+from tests.harness.waiting import wait_until
+from tests.isolation.scripted_host import ScriptedHost
 
 OTHER_PROBLEM = Problem("the disk is full")
 PARTS = [  # a class stands for all of its methods
-    "daemon.enforce.enforcement:Enforcement.problems",
+    "daemon.enforce.passes:Enforcement.problems",
     "daemon.enforce.host_isolation:HostIsolation",
     "daemon.enforce.host_isolation:HostIsolation.confinements",
-    "daemon.observe.confined_units:ConfinedUnits.problems",
-    "daemon.observe.confined_units:UnitAvoidance",
+    "daemon.pins.confined_units:ConfinedUnits.problems",
+    "daemon.pins.confined_units:UnitAvoidance",
     "daemon.observe.devices:DeviceWatch.problems",
     "daemon.observe.devices:DeviceWatch.report_misaligned",
     "daemon.observe.interference:InterferenceMeter",
@@ -43,17 +43,17 @@ PARTS = [  # a class stands for all of its methods
     "daemon.observe.shared_limits:SharedLimitMeter",
     "daemon.publish.events:EventRecorder.record_decisions",
     "daemon.publish.startup_taint:StartupTaint",
-    "daemon.publish.tokens:TokenAdvertiser",
+    "parts.device_plugin.feature:TokenAdvertiser",
     "daemon.status:isolcpus_warning",
-    "kube.sources.listed_pods:lint_metadata",
-    "node.cgroups.slices:WorkloadSlices",
-    "node.host.processes:AffinityReader",
-    "node.host.processes:AffinityReader.read_cgroups",
-    "node.host.unit_files:UnitFileReader.read_stamp",
-    "policy.allocation.draft:parse_prediction",
-    "policy.avoidance:_Search",
-    "policy.dry_run.waiting:WaitingPods.list_rejected_edits",
-    "policy.reconcile.steps:admit_beside_claims",
+    "pods.sources.listed_pods:lint_metadata",
+    "enforcement.cgroups.pin_slices:WorkloadSlices",
+    "enforcement.affinities:AffinityReader",
+    "enforcement.affinities:AffinityReader.read_cgroups",
+    "pins.unit_files:UnitFileReader.read_stamp",
+    "policies.allocation.draft:parse_prediction",
+    "policies.avoidance:_Search",
+    "explain.rules.waiting:WaitingPods.list_rejected_edits",
+    "reconcile.steps:admit_beside_claims",
 ]
 
 
@@ -107,9 +107,9 @@ def break_part(patch, part):
     def fail(*_, **__):
         raise ZeroDivisionError
 
-    target = pkgutil.resolve_name(f"agent.{part}")
+    target = pkgutil.resolve_name(f"pinfold.{part}")
     if not inspect.isclass(target):
-        patch.setattr(f"agent.{part.replace(':', '.')}", fail)
+        patch.setattr(f"pinfold.{part.replace(':', '.')}", fail)
         return
     for name, member in list(vars(target).items()):
         if inspect.isfunction(member) and not name.startswith("__"):
@@ -139,7 +139,7 @@ def test_pod_is_pinned_and_the_error_is_a_problem_until_it_ends(worker, monkeypa
 
 @pytest.mark.parametrize("lint", ["lint_manifest_metadata", "unknown_fields"])
 def test_manifest_is_admitted_although_its_lint_fails(worker, monkeypatch, lint):
-    break_part(monkeypatch, f"formats.workloads.manifests:{lint}")
+    break_part(monkeypatch, f"pods.formats.manifests:{lint}")
     worker.apply("db")
     status = worker.call("status")
     assert (status["ready"], list(worker.granted())) == (True, ["db"])
@@ -150,17 +150,17 @@ def test_manifest_is_admitted_although_its_lint_fails(worker, monkeypatch, lint)
 @pytest.mark.parametrize(
     ("part", "name", "cpus"),
     [
-        ("dry_run.admission:lint_pod", "new", 1),
-        ("dry_run.admission:lint_pod", "db", 2),
-        ("dry_run.admission:advised", "new", 99),
-        ("admission.explain:find_smaller_request", "new", 99),
-        ("dry_run.remedies:RemedyFinder", "db", 2),
+        ("explain.rules.admission:lint_pod", "new", 1),
+        ("explain.rules.admission:lint_pod", "db", 2),
+        ("explain.rules.admission:advised", "new", 99),
+        ("explain.rules.details:find_smaller_request", "new", 99),
+        ("explain.rules.remedies:RemedyFinder", "db", 2),
     ],
 )
 def test_preview_of_a_pin_has_its_verdict_although_advice_fails(worker, monkeypatch, part, name, cpus):
     (worker.folder / "manifests/db.yaml").write_text(pod_text("db", "1"))
     worker.call("look")
-    break_part(monkeypatch, f"policy.{part}")
+    break_part(monkeypatch, part)
     (preview,) = worker.call("explain", manifest=pod_text(name, str(cpus)))["pods"]
     assert preview["json"]["admitted"] == (cpus < 99)
     assert "ZeroDivisionError" in preview["text"]
@@ -168,7 +168,7 @@ def test_preview_of_a_pin_has_its_verdict_although_advice_fails(worker, monkeypa
 
 @pytest.mark.long(light=True)
 def test_irqs_are_isolated_while_the_scan_of_the_services_fails(worker, monkeypatch):
-    break_part(monkeypatch, "node.host.processes:AffinityReader.read_cgroups")
+    break_part(monkeypatch, "enforcement.affinities:AffinityReader.read_cgroups")
     worker.sighup(enforcement={"hostIsolation": True})
     worker.run_pinned_pod("db")
     wait_until(lambda: worker.host.values()["24"] == "0-4,6-7")
@@ -177,12 +177,12 @@ def test_irqs_are_isolated_while_the_scan_of_the_services_fails(worker, monkeypa
 
 def test_agent_with_a_pin_is_not_ready_while_its_slice_cannot_be_checked(worker, monkeypatch):
     worker.apply("pin.db")
-    break_part(monkeypatch, "node.cgroups.slices:WorkloadSlices.find")
+    break_part(monkeypatch, "enforcement.cgroups.pin_slices:WorkloadSlices.find")
     worker.call("look")
     assert "its slice cannot be checked" in str(worker.health.problems())
 
 
 def test_error_in_the_decision_itself_fails_the_readiness_check(worker, monkeypatch):
-    break_part(monkeypatch, "policy.reconcile.steps:admit_pod")
+    break_part(monkeypatch, "reconcile.steps:admit_pod")
     worker.apply("db")
     assert "decision: internal error: ZeroDivisionError" in str(worker.health.problems())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents import pod_text, running
+from tests.harness.agents import pod_text, running
 
 pytestmark = pytest.mark.long
 

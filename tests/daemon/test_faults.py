@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.formats.stored.state import decode
-from agent.model.state import State
-from agent.serve.control_client import RemoteError
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running
-from tests.support.files import remove_atomically
+from pinfold.checkpoints.formats.state import decode
+from pinfold.daemon.control.client import RemoteError
+from pinfold.model.state import State
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text, running
+from tests.harness.files import remove_atomically
 
 pytestmark = pytest.mark.long
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 def agent_with_faulty_disk(directory: Path) -> Iterator[tuple[Agent, Path]]:
     """Run an agent with one pod, and return it with the file that controls its disk faults."""
     faults = directory / "faults"
-    launcher = ("-m", "tests.support.faulty_agent", str(faults))
+    launcher = ("-m", "tests.harness.faulty_agent", str(faults))
     with launched(Agent(directory / "agent", {"node": {"root": str(TWO_SOCKETS)}}, launcher=launcher)) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

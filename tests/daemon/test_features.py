@@ -8,42 +8,42 @@ from contextlib import contextmanager
 
 import pytest
 
-from agent.config.schema import Config
-from agent.daemon.enforce.sandboxes import SandboxUpdater
-from agent.daemon.enforce.unplaced_pods import EvictionScheduler
-from agent.daemon.features import Feature
-from agent.daemon.host_queues.access import QueueAccess
-from agent.daemon.host_queues.reclaim import HostReclaim
-from agent.daemon.host_queues.review import QueueReview
-from agent.daemon.memory_holds import MemoryHolder
-from agent.daemon.observe.host_workloads import PinWatch
-from agent.daemon.observe.resource_claims import ClaimWatch
-from agent.kube.sources.source import SourceView
-from agent.model.resource_claims import ClaimReference
-from agent.node.cgroups.errors import CgroupError
-from agent.node.state.files import FileOps
-from agent.node.state.holds import list_inhibitors, set_inhibitors
-from agent.node.state.memory_holds import MemoryHoldsFile
-from agent.policy.reconcile.eviction import EvictionRule
-from agent.policy.reconcile.observation import DesiredPod
-from tests.daemon.queued_host import QueuedHost, queue
-from tests.support.agents import running
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
+from pinfold.checkpoints.files import FileOps
+from pinfold.config.schema import Config
+from pinfold.daemon.enforce.memory_holds import MemoryHolder
+from pinfold.daemon.enforce.sandboxes import SandboxUpdater
+from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler
+from pinfold.daemon.features import Feature
+from pinfold.daemon.observe.resource_claims import ClaimWatch
+from pinfold.daemon.pins.host_workloads import PinWatch
+from pinfold.enforcement.cgroups.errors import CgroupError
+from pinfold.enforcement.hold_record import MemoryHoldsFile
+from pinfold.model.resource_claims import ClaimReference
+from pinfold.parts.teams.access import QueueAccess
+from pinfold.parts.teams.reclaim import HostReclaim
+from pinfold.parts.teams.review import QueueReview
+from pinfold.pins.inhibitors import list_inhibitors, set_inhibitors
+from pinfold.pods.sources.source import SourceView
+from pinfold.reconcile.eviction import EvictionRule
+from pinfold.reconcile.observation import DesiredPod
+from tests.harness.agents import running
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
+from tests.parts.teams.queued_host import QueuedHost, queue
 
 FEATURES = (ClaimWatch, SandboxUpdater, EvictionScheduler, PinWatch, QueueAccess, HostReclaim, MemoryHolder)
 HOOKS = [name for name in vars(Feature) if not name.startswith("_") and name != "delays_pods"]
-READ_QUEUES = "agent.accountant.service.AccountantService.host_queues"
+READ_QUEUES = "pinfold.parts.queues.accountant.service.AccountantService.host_queues"
 INNER_FUNCTIONS = [
     READ_QUEUES,
-    "agent.daemon.observe.host_workloads.PinWatch.update",
-    "agent.daemon.observe.resource_claims.ClaimWatch.update",
-    "agent.daemon.host_queues.review.QueueReview.update",
-    "agent.daemon.host_queues.access.update_messages",
-    "agent.daemon.host_queues.reclaim.decide_evictions",
-    "agent.queues.host.gate.HostQueues.check",
-    "agent.queues.host.gate.HostQueues.order",
-    "agent.queues.host.overtaking.WaitingLines.add",
+    "pinfold.daemon.pins.host_workloads.PinWatch.update",
+    "pinfold.daemon.observe.resource_claims.ClaimWatch.update",
+    "pinfold.parts.teams.review.QueueReview.update",
+    "pinfold.parts.teams.access.update_messages",
+    "pinfold.parts.teams.reclaim.decide_evictions",
+    "pinfold.parts.queues.host.gate.HostQueues.check",
+    "pinfold.parts.queues.host.gate.HostQueues.order",
+    "pinfold.parts.teams.rules.overtaking.WaitingLines.add",
 ]
 
 
@@ -248,7 +248,7 @@ def test_agent_without_queues_lets_the_services_of_earlier_evictions_start(tmp_p
 
 @pytest.mark.long
 def test_agent_imports_neither_host_queues_nor_the_libraries_of_commands():
-    program = "import sys, agent.daemon.run; print(*sys.modules)"
+    program = "import sys, pinfold.startup.run; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert [name for name in modules if name.startswith(("agent.daemon.host_queues", "agent.queues.host"))] == []
+    assert [name for name in modules if name.startswith(("pinfold.parts.teams", "pinfold.parts.teams.rules"))] == []
     assert {"psutil", "tarfile", "rich"}.isdisjoint(modules)

@@ -14,14 +14,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from agent.client import connect
-from agent.kube.access import create_tls_client_context
-from agent.proto import node_v1_pb2 as node_v1
-from agent.proto import podresources_v1_pb2 as v1
-from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
-from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.support.certificates import make_ca, make_pair
-from tests.support.ports import reserve_port
+from pinfold.client import connect
+from pinfold.proto import node_v1_pb2 as node_v1
+from pinfold.proto import podresources_v1_pb2 as v1
+from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
+from pinfold.support.kube.access import create_tls_client_context
+from tests.harness.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.harness.certificates import make_ca, make_pair
+from tests.harness.ports import reserve_port
 
 ESCAPES = ("\x1b]0;owned\x07", "\x1b[2J", "\u202egnp.exe", "<script>alert(1)</script>", '"} 1\nfake_metric 1')
 
@@ -91,7 +91,7 @@ def test_manifest_text_is_escaped_and_never_interpreted(agent: Agent) -> None:
         assert_all_servers_respond(agent)
         page, metrics = get(agent, "/")[1], get(agent, "/metrics")[1]
         verbose = get(agent, "/readyz?verbose")[1]
-        command = [sys.executable, "-m", "agent", "status", "--socket", str(agent.directory / "control.sock")]
+        command = [sys.executable, "-m", "pinfold", "status", "--socket", str(agent.directory / "control.sock")]
         shown = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         for text in (page, metrics, verbose, agent.log(), shown.stdout, shown.stderr):
             assert "\x1b" not in text
@@ -191,7 +191,7 @@ def test_unauthenticated_remote_clients_get_only_metrics(tmp_path: Path) -> None
 def test_rejects_incomplete_tls_configuration(tmp_path: Path, section: dict[str, str]) -> None:
     agent = Agent(tmp_path, {"http": {"port": 9, **section}})
     path = agent.write_config()
-    command = [sys.executable, "-m", "agent", "config", "show", "--config", str(path)]
+    command = [sys.executable, "-m", "pinfold", "config", "show", "--config", str(path)]
     refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert refused.returncode == 2
     assert "http" in refused.stderr

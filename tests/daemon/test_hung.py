@@ -10,31 +10,31 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.daemon.decide.state import LoopOptions
-from agent.daemon.enforce.backends import build_no_op_enforcement
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.inbox import ChangedInput, Inbox
-from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
-from agent.kube.sources.source import SourceView
-from agent.model.cpuset import CPUSet
-from agent.model.pod import Pod, QOSClass
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.files import TimeLimitedCgroupFiles
-from agent.node.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
-from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.node.state.store import StateWriteError
-from agent.policy.cgroups.names import ContainerCgroup, Driver
-from agent.policy.cgroups.settings import Settings
-from agent.policy.reconcile.observation import DesiredPod
-from agent.process.bounded_calls import BoundedCalls
+from pinfold.checkpoints.store import StateWriteError
+from pinfold.daemon.decide.state import LoopOptions
+from pinfold.daemon.enforce.backends import build_no_op_enforcement
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.inbox import ChangedInput, Inbox
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.files import TimeLimitedCgroupFiles
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
+from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
+from pinfold.model.cgroup_names import ContainerCgroup, Driver
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Pod, QOSClass
+from pinfold.pods.sources.manifests import ManifestDirectory, ManifestListing
+from pinfold.pods.sources.source import SourceView
+from pinfold.reconcile.observation import DesiredPod
+from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.policy.nodes import pod
-from tests.support.agents import pod_text
-from tests.support.cgroup_paths import pod_cgroup
-from tests.support.faults import StruckOps
-from tests.support.state_managers import rules, started, stored
-from tests.support.waiting import wait_until
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.harness.agents import pod_text
+from tests.harness.cgroup_paths import pod_cgroup
+from tests.harness.faults import StruckOps
+from tests.harness.state_managers import rules, started, stored
+from tests.harness.waiting import wait_until
+from tests.policies.nodes import pod
 
 SOON = 0.05
 
@@ -95,8 +95,8 @@ def test_hung_disk_does_not_block_status_requests(tmp_path: Path, disk: CallGate
 
 
 def test_agent_is_not_ready_while_disk_hangs(tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.daemon.decide.state._SLOW_WRITE_SECONDS", 0.1)
-    monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("pinfold.daemon.decide.state._SLOW_WRITE_SECONDS", 0.1)
+    monkeypatch.setattr("pinfold.daemon.loop._RETRY_SECONDS", 0.01)
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
@@ -247,7 +247,7 @@ def test_pods_are_kept_while_manifest_file_system_hangs(
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "a.yaml").write_text(pod_text("a", "2"))
     monkeypatch.setattr(
-        "agent.daemon.observe.observer.ManifestDirectory", lambda path, queue_label: HangingManifests(path, disk)
+        "pinfold.daemon.observe.observer.ManifestDirectory", lambda path, queue_label: HangingManifests(path, disk)
     )
     inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (

@@ -7,9 +7,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.kube.servers import event, pod, pod_list, served
-from tests.support.agents import running
-from tests.support.ports import reserve_port
+from tests.harness.agents import running
+from tests.harness.ports import reserve_port
+from tests.support.kube.servers import event, pod, pod_list, served
 
 ADVICE = "move pinfold.dev/cpu-preferences to metadata.annotations"
 

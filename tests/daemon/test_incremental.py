@@ -10,32 +10,32 @@ from typing import Any
 
 import pytest
 
-from agent.formats.served.node_resource_topology import PodFingerprintCache, fingerprint
-from agent.formats.served.occupancy import OccupancyEncoder, encode_changes, encode_occupancy
-from agent.formats.served.podresources import AnswersEncoder
-from agent.formats.stored import state as state_format
-from agent.formats.stored.decision_record import SnapshotEncoder, decision_record
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.cpuset import CPUSet
-from agent.model.pod import add
-from agent.model.podresources import Passed, PassedDevices
-from agent.model.quantity import Quantity
-from agent.model.state import PodRecord, State
-from agent.policy.grants import fresh, refit, remove
-from agent.policy.managers import Managers
-from agent.policy.memorymanager.tables import PodNUMAMemoryCache, pod_splits
-from agent.policy.node_fit import NodeCapacity
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.podresources import PodResourcesViewBuilder
-from agent.policy.reconcile.decide import decide, settle
-from agent.policy.reconcile.desired import ending
-from agent.policy.reconcile.events import PodEvents
-from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
-from agent.policy.reconcile.steady import UnchangedPodTracker
-from agent.policy.resize.state import Actuation
-from agent.proto import podresources_v1_pb2 as v1
-from tests.policy.nodes import machine, managers, pod
-from tests.support.states import EPOCH
+from pinfold.checkpoints.formats import state as state_format
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.devices import Passed, PassedDevices
+from pinfold.model.pod import add
+from pinfold.model.quantity import Quantity
+from pinfold.model.state import PodRecord, State
+from pinfold.occupancy.formats.node_resource_topology import PodFingerprintCache, fingerprint
+from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes, encode_occupancy
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.podresources.encoding import AnswersEncoder
+from pinfold.podresources.view import PodResourcesViewBuilder
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.policies.grants import fresh, refit, remove
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.tables import PodNUMAMemoryCache, pod_splits
+from pinfold.policies.node_fit import NodeCapacity
+from pinfold.policies.resize.state import Actuation
+from pinfold.proto import podresources_v1_pb2 as v1
+from pinfold.reconcile.decide import decide, settle
+from pinfold.reconcile.desired import ending
+from pinfold.reconcile.events import PodEvents
+from pinfold.reconcile.observation import DesiredPod, Observation, Plan
+from pinfold.reconcile.records.decisions import SnapshotEncoder, decision_record
+from pinfold.reconcile.steady import UnchangedPodTracker
+from tests.harness.states import EPOCH
+from tests.policies.nodes import machine, managers, pod
 
 ROOM = NodeCapacity({}, {"cpu": Quantity.of(20), "memory": Quantity.parse("30Gi"), "pods": Quantity.of(20)})
 MACHINE = machine({0: "0-3", 1: "4-7", 2: "8-11", 3: "12-15"})

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.decide.state import NodeRules, StateManager
-from agent.daemon.initial_state import describe_pending_repairs
-from agent.model.pod import Pod
-from agent.model.state import Grants
-from agent.policy.repair.plan import RepairRule
+from pinfold.checkpoints.repair.plan import RepairRule
+from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.initial_state import describe_pending_repairs
+from pinfold.model.pod import Pod
+from pinfold.model.state import Grants
 from tests.daemon.state_files import put
-from tests.policy.nodes import GIB, cpus, machine, managers, pod
-from tests.support.state_managers import T8, reconcile, rules, started, stored
+from tests.harness.state_managers import T8, reconcile, rules, started, stored
+from tests.policies.nodes import GIB, cpus, machine, managers, pod
 
 A, B = pod("a"), pod("b", cpu="3")  # 1-2 and 3-5 of eight CPUs
 STRICT = {"strict-cpu-reservation": "true"}

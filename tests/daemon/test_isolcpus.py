@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from agent.commands.config_findings import Target, check_config
-from agent.commands.status import format_node_status
-from agent.config.load import load
-from agent.formats.stored.kubelet_files.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
+from pinfold.checkpoints.formats.kubelet.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
+from pinfold.commands.status import format_node_status
+from pinfold.config.load import load
+from pinfold.tools.doctor.config_findings import Target, check_config
 from tests.daemon.simulation import Simulation
 
 EXCLUSIVE = {"isolatedCPUs": "exclusive"}

@@ -2,18 +2,18 @@
 
 import threading
 
-from agent.daemon.enforce.backends import build_no_op_enforcement
-from agent.daemon.inbox import ChangedInput
-from agent.process.worker import Worker
+from pinfold.daemon.enforce.backends import build_no_op_enforcement
+from pinfold.daemon.inbox import ChangedInput
+from pinfold.support.process.worker import Worker
 from tests.daemon.loops import HungSource, looping
-from tests.support.faults import crash_once
-from tests.support.state_managers import started
-from tests.support.waiting import wait_until
+from tests.harness.faults import crash_once
+from tests.harness.state_managers import started
+from tests.harness.waiting import wait_until
 
 
 def test_liveness_check_fails_while_loop_is_stalled(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.daemon.loop._STALLED_SECONDS", 1.0)
-    monkeypatch.setattr("agent.daemon.loop._LONGEST_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr("pinfold.daemon.loop._STALLED_SECONDS", 1.0)
+    monkeypatch.setattr("pinfold.daemon.loop._LONGEST_WAIT_SECONDS", 0.1)
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, build_no_op_enforcement(), source) as daemon:
         live = daemon.health_checks.liveness_results
@@ -63,7 +63,7 @@ def test_readiness_check_fails_after_worker_crash(tmp_path):
 
 
 def test_changes_of_shared_pods_wait_for_their_batch_or_for_an_urgent_change(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.daemon.loop._BATCH_SECONDS", 3600.0)
+    monkeypatch.setattr("pinfold.daemon.loop._BATCH_SECONDS", 3600.0)
     with started(tmp_path) as manager, looping(manager, build_no_op_enforcement(), HungSource()) as daemon:
         inbox = daemon.inbox
         inbox.notify(ChangedInput.SHARED_PODS)
@@ -71,6 +71,6 @@ def test_changes_of_shared_pods_wait_for_their_batch_or_for_an_urgent_change(tmp
         assert inbox.has_batched_changes
         inbox.notify()
         assert wait_until(lambda: not inbox.has_batched_changes)
-        monkeypatch.setattr("agent.daemon.loop._BATCH_SECONDS", 0.01)
+        monkeypatch.setattr("pinfold.daemon.loop._BATCH_SECONDS", 0.01)
         inbox.notify(ChangedInput.SHARED_PODS)
         assert wait_until(lambda: not inbox.has_batched_changes, timeout=5)  # before the loop wakes by itself

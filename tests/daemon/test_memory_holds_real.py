@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.pod import QOSClass
 from tests.daemon.enforce.kubelet_node import KubeletNode, beside  # noqa: F401
-from tests.support.cgroup_paths import pod_cgroup
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.cgroup_paths import pod_cgroup
+from tests.harness.waiting import wait_for_value, wait_until
 
 pytestmark = pytest.mark.real
 

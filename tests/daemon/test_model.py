@@ -2,7 +2,7 @@
 
 The model knows only what the test did: the manifests, the configuration, the online CPUs and the requested mode. It computes
 allocatable resources itself. On the captured machines, the sizes of the pods follow the machine's, and memory is pinned too.
-tests/policy/reconcile/test_resize_model.py has the invariants of resizes on NUMA nodes.
+tests/reconcile/test_resize_model.py has the invariants of resizes on NUMA nodes.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from agent.daemon.decide.desired import ChangePendingError
-from agent.errors import AgentError
-from agent.model.cpuset import CPUSet, node_ids
-from agent.model.state import ResizeState, nodes_of
-from agent.node.machine.capture import open_sysroot
-from agent.node.state.mode import Mode
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.room import effective_reservations
+from pinfold.checkpoints.mode import Mode
+from pinfold.daemon.decide.desired import ChangePendingError
+from pinfold.errors import AgentError
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.cpuset import CPUSet, node_ids
+from pinfold.model.state import ResizeState, nodes_of
+from pinfold.policies.memorymanager.tables import charged_blocks
+from pinfold.policies.room import effective_reservations
+from pinfold.topology.sysfs.capture import open_sysroot
 from tests.daemon.simulation import FAULTS, Simulation
-from tests.support.machines import UNUSUAL, UNUSUAL_SHARED
+from tests.harness.machines import UNUSUAL, UNUSUAL_SHARED
 
 TMPFS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # a run replaces thousands of files
 disks = st.sampled_from(["", "", "", "slow", *FAULTS])

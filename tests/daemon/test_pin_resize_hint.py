@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.daemon.observe.host_workloads import confirm_pod_pinned
-from agent.model.state import PodRecord, Resize
-from agent.policy.pods.charge import largest
-from agent.serve.control_client import PinRejectedError
-from tests.support.nodes import named
-from tests.support.pods import app, guaranteed
+from pinfold.daemon.control.client import PinRejectedError
+from pinfold.daemon.pins.host_workloads import confirm_pod_pinned
+from pinfold.model.state import PodRecord, Resize
+from pinfold.policies.pods.charge import largest
+from tests.harness.nodes import named
+from tests.harness.pods import app, guaranteed
 
 
 @pytest.mark.parametrize(

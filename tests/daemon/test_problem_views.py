@@ -11,17 +11,17 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.model.problems import ProblemKind
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.state.direct_access import read_state
+from pinfold.checkpoints.direct_access import read_state
+from pinfold.commands.cli import main
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+from pinfold.model.problems import ProblemKind
 from tests.daemon.simulation import Simulation
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text, running
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text, running
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
 
-QUEUES = Path(str(files("agent") / "examples/queues.yaml"))
+QUEUES = Path(str(files("pinfold.tools.examples") / "queues.yaml"))
 MONITORING = Path(__file__).parents[2] / "docs/monitoring"
 
 
@@ -264,7 +264,7 @@ def test_damage_is_repaired_although_the_check_that_found_it_has_timed_out(tmp_p
 def test_failed_hint_of_the_status_is_counted_in_the_metric(tmp_path):
     port = reserve_port()
     node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}
-    code = "from agent.policy.dry_run import waiting; waiting.advised = None; from agent.cli import main; main()"
+    code = "from pinfold.explain.rules import waiting; waiting.advised = None; from pinfold.commands.cli import main; main()"
     with launched(Agent(tmp_path, {"node": node, "http": {"port": port}}, launcher=("-c", code))) as agent:
         agent.manifest("large", pod_text("large", "99"))
         agent.until(lambda status: "a hint is missing" in str(status["problems"]))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.agents import Agent, pod_text, running
+from tests.harness.agents import Agent, pod_text, running
 
 EXCLUSIVE: dict[str, Any] = {"resize": {"exclusive": True}}
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.decide.state import NodeRules
-from agent.model.pod import Pod
-from agent.model.state import Epoch, State
-from agent.node.state.store import StateWriteError
-from tests.policy.nodes import GIB, machine, managers, pod
-from tests.support.agents import pod_text, running
-from tests.support.faults import StruckOps
-from tests.support.state_managers import reconcile, rules, started
+from pinfold.checkpoints.store import StateWriteError
+from pinfold.daemon.decide.state import NodeRules
+from pinfold.model.pod import Pod
+from pinfold.model.state import Epoch, State
+from tests.harness.agents import pod_text, running
+from tests.harness.faults import StruckOps
+from tests.harness.state_managers import reconcile, rules, started
+from tests.policies.nodes import GIB, machine, managers, pod
 
 LARGE = machine({0: "0-255", 1: "256-511"}, {node: {"memory": 512 * GIB} for node in (0, 1)})
 

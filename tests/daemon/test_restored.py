@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.decide.state import NodeRules
-from agent.formats.stored.kubelet_files.checksum import CheckpointError
-from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.stored.kubelet_files.handover import read_files, record_pods
-from agent.model.pod import Pod
-from agent.model.state import CPUState, Epoch, Grants, MemoryBlock, MemoryState, State
-from agent.policy.memorymanager.static import fresh_machine_state
-from agent.policy.memorymanager.tables import count
-from agent.policy.repair.apply import plan_repair
-from agent.policy.repair.plan import Change
+from pinfold.checkpoints.formats.kubelet.checksum import CheckpointError
+from pinfold.checkpoints.formats.kubelet.cpu_manager import CPUVersion, write_cpu_checkpoint
+from pinfold.checkpoints.formats.kubelet.handover import read_files, record_pods
+from pinfold.checkpoints.repair.apply import plan_repair
+from pinfold.checkpoints.repair.plan import Change
+from pinfold.daemon.decide.state import NodeRules
+from pinfold.model.pod import Pod
+from pinfold.model.state import CPUState, Epoch, Grants, MemoryBlock, MemoryState, State
+from pinfold.policies.memorymanager.static import fresh_machine_state
+from pinfold.policies.memorymanager.tables import count
 from tests.daemon.state_files import put
-from tests.policy.nodes import GIB, cpus, machine, managers, pod
-from tests.support.state_managers import T8, reconcile, rules, started
+from tests.harness.state_managers import T8, reconcile, rules, started
+from tests.policies.nodes import GIB, cpus, machine, managers, pod
 
 CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 T4, T6 = machine({0: "0-3"}), machine({0: "0-5"})

@@ -11,23 +11,23 @@ from typing import Any
 
 import pytest
 
-from agent.formats.stored.kubelet_files.allocated_pods import read_allocated_pods
-from agent.formats.stored.kubelet_files.checksum import ChecksumResult
-from agent.formats.stored.kubelet_files.cpu_manager import (
+from pinfold.checkpoints.formats.kubelet.allocated_pods import read_allocated_pods
+from pinfold.checkpoints.formats.kubelet.checksum import ChecksumResult
+from pinfold.checkpoints.formats.kubelet.cpu_manager import (
     CPUVersion,
     cpu_state,
     read_cpu_checkpoint,
     write_cpu_checkpoint,
 )
-from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE, CPU_FILE, MEMORY_FILE
-from agent.formats.stored.kubelet_files.memory_manager import MemoryVersion, read_memory_checkpoint
-from agent.formats.stored.state import SCHEMA, decode
-from agent.model.cpuset import CPUSet
-from agent.model.state import CPUState
-from agent.serve.control_client import RemoteError
+from pinfold.checkpoints.formats.kubelet.handover import ALLOCATED_FILE, CPU_FILE, MEMORY_FILE
+from pinfold.checkpoints.formats.kubelet.memory_manager import MemoryVersion, read_memory_checkpoint
+from pinfold.checkpoints.formats.state import SCHEMA, decode
+from pinfold.daemon.control.client import RemoteError
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import CPUState
 from tests.daemon.state_files import newer_copy
-from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
-from tests.support.shared import SHARED
+from tests.harness.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.harness.shared import SHARED
 
 pytestmark = pytest.mark.long(light=True)
 
@@ -35,7 +35,7 @@ CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 
 
 def pinfold(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "agent", *map(str, arguments)]
+    command = [sys.executable, "-m", "pinfold", *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 

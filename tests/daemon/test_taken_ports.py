@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from tests.support.agents import TWO_SOCKETS, pod_text, running
-from tests.support.ports import reserve_port
+from pinfold.model.cpuset import CPUSet
+from tests.harness.agents import TWO_SOCKETS, pod_text, running
+from tests.harness.ports import reserve_port
 
 LIGHT = pytest.mark.long(light=True)
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tests.docs.pages import ROOT
 from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
-from tests.support.agents import PATIENCE_SECONDS
-from tests.support.waiting import wait_until
+from tests.harness.agents import PATIENCE_SECONDS
+from tests.harness.waiting import wait_until
 from tests.systemd.document import Block, blocks, guide_path, matches, sections
 from tests.systemd.guide_sections import HEADINGS as SYSTEMD_HEADINGS
 

@@ -12,16 +12,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent.model.cpuset import CPUSet
-from agent.serve.control_client import CONTROL_SOCKET, ControlClient
 from benchmarks.large_node import kernel
 from benchmarks.large_node.kubelet import Kubelet
 from benchmarks.large_node.node import CONFIG, running_agent, running_kubelet
 from benchmarks.large_node.options import Options
 from benchmarks.large_node.pods import APP, SIDECAR, Pod, burstable_pod, fractional_pod, pinned_pod
-from tests.support.agents import PATIENCE_SECONDS
-from tests.support.scraping import samples
-from tests.support.waiting import wait_until
+from pinfold.daemon.control.client import CONTROL_SOCKET, ControlClient
+from pinfold.model.cpuset import CPUSet
+from tests.harness.agents import PATIENCE_SECONDS
+from tests.harness.scraping import samples
+from tests.harness.waiting import wait_until
 
 SCRAPES = "scrapes.json"  # the scrapes of each phase; null while no agent runs
 FOREIGN_WRITES = 4  # of each kind; the fewest that raise the alert

@@ -9,9 +9,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from agent.client import connect, watch
+from pinfold.client import connect, watch
 from tests.docs.pages import ROOT, fenced
-from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.harness.agents import PATIENCE_SECONDS, pod_text, running
 
 
 def test_python_example_prints_the_agents_pods(tmp_path: Path) -> None:

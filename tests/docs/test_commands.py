@@ -11,10 +11,10 @@ from pathlib import Path
 import click
 import pytest
 
-from agent.cli import COMMANDS, cli
-from agent.kubectl.cli import cli as plugin
-from agent.kubectl.cli import normalize_arguments
 from benchmarks.__main__ import main as benchmarks
+from pinfold.commands.cli import COMMANDS, cli
+from pinfold.commands.kubectl import cli as plugin
+from pinfold.commands.kubectl import normalize_arguments
 from tests.docs.pages import PAGES, ROOT, command_lines, literals, name
 
 _END = {"|", "||", "&", "&&", ";", ">", ">>", "<", "(", ")", "#"}

@@ -8,11 +8,11 @@ import re
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.model.state import ResizeState
-from agent.policy.cpumanager import options
+from pinfold.commands.cli import main
+from pinfold.model.state import ResizeState
+from pinfold.policies.cpumanager import options
 from tests.docs.pages import ROOT, fenced
-from tests.support.agents import TWO_SOCKETS
+from tests.harness.agents import TWO_SOCKETS
 
 ALLOCATION = ROOT / "docs/concepts/allocation.md"
 QOS_ROWS = re.findall(r"^\| `(\{.*\})` \| (\w+) \| (.+) \| (.+) \|$", ALLOCATION.read_text(), re.MULTILINE)

@@ -11,8 +11,8 @@ from typing import Any, get_args, get_origin
 import pytest
 import yaml
 
-from agent.config.load import load
-from agent.config.schema import Config, Section
+from pinfold.config.load import load
+from pinfold.config.schema import Config, Section
 from tests.docs.pages import PAGES, ROOT, fenced, name
 
 REFERENCES = ("docs/reference/configuration.md", "docs/optional/queue-configuration.md")

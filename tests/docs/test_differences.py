@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.replay.check import KNOWN
+from pinfold.tools.replay.check import KNOWN
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = (ROOT / "docs/reference/differences.md").read_text(encoding="utf-8")

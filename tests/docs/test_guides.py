@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.run_directory import EXAMPLE
-from agent.serve.control_client import CONTROL_SOCKET
+from pinfold.commands.run_directory import EXAMPLE
+from pinfold.daemon.control.client import CONTROL_SOCKET
 from tests.docs.local_guides import Terminal, local_blocks
 from tests.docs.pages import ROOT
 from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
 from tests.e2e.guide import INSTALLATION
-from tests.support.agents import pod_text, running
-from tests.support.ports import reserve_port
+from tests.harness.agents import pod_text, running
+from tests.harness.ports import reserve_port
 from tests.systemd.document import blocks, guide_path, list_guides, matches, sections, select
 from tests.systemd.guide_sections import HEADINGS as SYSTEMD_HEADINGS
 

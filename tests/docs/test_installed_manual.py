@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.manual import ATTACHMENTS, find_pages
 from hatch_build import relink, write_manual
+from pinfold.tools.manual import ATTACHMENTS, find_pages
 from release import deb, deb_tree
 from tests.docs.pages import ROOT, dead_links, fenced, marked
 from tests.systemd.document import list_guides
@@ -44,8 +44,8 @@ def site(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.long
 def test_manual_in_the_wheel_has_every_page_and_no_dead_link(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(tmp_path, [name for name in archive.namelist() if name.startswith("agent/docs/")])
-    manual = tmp_path / "agent/docs"
+        archive.extractall(tmp_path, [name for name in archive.namelist() if name.startswith("pinfold/docs/")])
+    manual = tmp_path / "pinfold/docs"
     assert {name for name, path in find_pages(manual).items() if path.is_file()} == find_pages(ROOT / "docs").keys()
     assert dead_links_of(manual) == []
 
@@ -62,10 +62,10 @@ def test_manual_and_changelog_in_the_debian_package_have_no_dead_link(site: Path
 @pytest.mark.parametrize("name", ["cluster.yaml", "podresources_v1.proto"])
 def test_installed_program_prints_an_attached_file(site: Path, name: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "agent", "docs", "--path", name], cwd=site, capture_output=True, check=True
+        [sys.executable, "-m", "pinfold", "docs", "--path", name], cwd=site, capture_output=True, check=True
     )
     path = Path(done.stdout.decode().strip())
-    assert path.is_relative_to(site / "agent/docs")
+    assert path.is_relative_to(site / "pinfold/docs")
     assert path.read_bytes() == (ROOT / ATTACHMENTS[name]).read_bytes()
 
 

@@ -8,14 +8,14 @@ import time
 
 import pytest
 
-from agent.formats.served.heartbeat import Heartbeat
-from agent.kubectl import cli
+from pinfold.commands import kubectl as cli
+from pinfold.occupancy.formats.heartbeat import Heartbeat
 from tests.docs.pages import ROOT
-from tests.fleet.agents import Worker, agent_pod, small
-from tests.support.agents import TWO_SOCKETS, pod_text, running
-from tests.support.forked import run_pinfold
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
+from tests.harness.agents import TWO_SOCKETS, pod_text, running
+from tests.harness.forked import run_pinfold
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
+from tests.occupancy.cluster.agents import Worker, agent_pod, small
 
 PAGE = (ROOT / "docs/reference/json.md").read_text()
 SAMPLES = {command: json.loads(text) for command, text in re.findall(r"# (.+)\n\n```json\n([^`]+)", PAGE)}

@@ -8,17 +8,17 @@ import re
 import pytest
 import yaml
 
-from agent.commands.doctor import run_checks
-from agent.config.load import load
-from agent.model.cpuset import CPUSet
-from agent.serve.control_client import CONTROL_SOCKET
+from pinfold.commands.doctor import run_checks
+from pinfold.config.load import load
+from pinfold.daemon.control.client import CONTROL_SOCKET
+from pinfold.model.cpuset import CPUSet
+from tests.config.setup.kubelet.following import Node
 from tests.docs.local_guides import Terminal
 from tests.docs.pages import ROOT
 from tests.e2e.guide import SECTIONS, read_kubelet_reservations
-from tests.node.machine.sysfs_tree import regular
-from tests.setup.kubelet.following import Node
-from tests.support.agents import TWO_SOCKETS, pod_text
+from tests.harness.agents import TWO_SOCKETS, pod_text
 from tests.systemd.document import bash_blocks, blocks, guide_path, matches
+from tests.topology.sysfs.sysfs_tree import regular
 
 CHART = yaml.safe_load((ROOT / "charts/pinfold/values.yaml").read_text())["config"]
 POLICIES = {key: CHART[key] for key in ("cpuManagerPolicy", "topologyManagerPolicy")}

@@ -27,7 +27,7 @@ def test_no_page_mentions_a_path_outside_the_repository(page: Path) -> None:
 def test_mentioned_files_exist(page: Path) -> None:
     for text in marked(page):
         if _FILE.fullmatch(text):
-            assert (ROOT / text).exists(), text
+            assert (ROOT / text).exists() or (ROOT / "agent/pinfold" / text).exists(), text
 
 
 def test_index_lists_every_page() -> None:

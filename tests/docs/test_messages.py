@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from agent.policy.repair.plan import RepairRule
+from pinfold.checkpoints.repair.plan import RepairRule
 from tests.docs.pages import ROOT, literals, marked
 
 # Text that reaches pinfold's messages from elsewhere: a gRPC status code, an errno name, an HTTP status, the API server's
@@ -52,4 +52,4 @@ def test_every_rule_of_a_repair_can_be_looked_up() -> None:
 def test_paths_named_in_the_internals_page_exist() -> None:
     names = {text for text in marked(ROOT / "INTERNALS.md") if re.fullmatch(r"[\w/]+(\.py|/)", text)}
     assert names
-    assert [each for each in names if not (ROOT / each).exists() and not (ROOT / "agent" / each).exists()] == []
+    assert [each for each in names if not (ROOT / each).exists() and not (ROOT / "agent/pinfold" / each).exists()] == []

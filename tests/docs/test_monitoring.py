@@ -13,21 +13,21 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.extender.cluster import LiveCluster
-from agent.extender.metrics import ExtenderMetrics
-from agent.kube.access import ConnectionSettings
-from agent.policy.startup_taint import STARTUP_TAINT
-from agent.serve.routes import Request
-from agent.serve.series import Counters
+from pinfold.parts.queues.accountant.metrics import QUEUE_SERIES, QueueMetrics
+from pinfold.parts.scheduler.cluster import LiveCluster
+from pinfold.parts.scheduler.metrics import ExtenderMetrics
+from pinfold.reconcile.startup_taint import STARTUP_TAINT
+from pinfold.status.series import Counters
+from pinfold.support.kube.access import ConnectionSettings
+from pinfold.support.servers.routes import Request
 from release.reference.metrics import Family, parse
-from tests.accountant.clusters import Clock, report, service
 from tests.daemon.metered_node import metered
 from tests.docs.alert_rules import AGENT, MONITORING, alerts, assert_accepted, format_series, promtool
 from tests.docs.pages import PAGES, ROOT, fenced
 from tests.docs.pages import name as page_name
-from tests.support.agents import PATIENCE_SECONDS, pod_text, running
-from tests.support.ports import reserve_port
+from tests.harness.agents import PATIENCE_SECONDS, pod_text, running
+from tests.harness.ports import reserve_port
+from tests.parts.queues.accountant.clusters import Clock, report, service
 
 _SERIES = re.compile(r"\b((?:pinfold|kubelet|resource_manager|process)_\w+)(?:\{([^}]*)\})?")
 _LABEL = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.commands.run_directory import unpack_sample_machine
+from pinfold.commands.cli import main
+from pinfold.commands.run_directory import unpack_sample_machine
 from tests.docs.pages import ROOT, fenced
-from tests.support.agents import TWO_SOCKETS, running
+from tests.harness.agents import TWO_SOCKETS, running
 
 PAGE, EXAMPLES = ROOT / "docs/concepts/pod-level.md", ROOT / "examples/pod-level"
 # The CPUs of each container of the example, by scope.

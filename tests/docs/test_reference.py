@@ -8,8 +8,8 @@ import shutil
 import click
 import pytest
 
-from agent.cli import COMMANDS
-from agent.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
+from pinfold.commands.cli import COMMANDS
+from pinfold.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
 from release.reference import DOCS, REFERENCE, ROOT, commands, limits
 from release.reference.__main__ import PAGES, main
 from release.reference.markdown import fill_regions, fold_repeated_keys, link_pages, table

@@ -6,18 +6,18 @@ import http.client
 import re
 from contextlib import closing
 
-from agent.accountant.api import QueueAPI
-from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
-from agent.accountant.queries import QueueQueries
-from agent.accountant.server import QueueServer
-from agent.accountant.webhook import PATH as WEBHOOK_PATH
-from agent.config.schema import QueuesSection
-from agent.serve.loop import ServingLoop
-from tests.accountant.clusters import trusting
+from pinfold.config.schema import QueuesSection
+from pinfold.parts.queues.accountant.api import QueueAPI
+from pinfold.parts.queues.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
+from pinfold.parts.queues.accountant.queries import QueueQueries
+from pinfold.parts.queues.accountant.server import QueueServer
+from pinfold.parts.queues.accountant.webhook import PATH as WEBHOOK_PATH
+from pinfold.support.servers.loop import ServingLoop
 from tests.docs.pages import ROOT, fenced
-from tests.support.agents import running
-from tests.support.certificates import make_ca, make_pair
-from tests.support.ports import reserve_port
+from tests.harness.agents import running
+from tests.harness.certificates import make_ca, make_pair
+from tests.harness.ports import reserve_port
+from tests.parts.queues.accountant.clusters import trusting
 
 PAGE = ROOT / "docs/reference/http.md"
 HEALTH = {"/livez", "/healthz", "/readyz"}

@@ -10,22 +10,22 @@ import yaml
 from jsonschema import Draft202012Validator
 from pydantic import ValidationError
 
-from agent.config.schema import Config
-from agent.formats.served.occupancy import encode_changes, encode_occupancy
-from agent.model.occupancy import Pinning
-from agent.model.podresources import NodeDevices
-from agent.model.state import PodProblem
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.reconcile.queue_gate import describe_claim
-from agent.queues.accounting.node_report import decode_report
+from pinfold.config.schema import Config
+from pinfold.model.devices import NodeDevices
+from pinfold.model.occupancy import Pinning
+from pinfold.model.state import PodProblem
+from pinfold.occupancy.formats.report import encode_changes, encode_occupancy
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.parts.queues.accounting.node_report import decode_report
+from pinfold.reconcile.queue_gate import describe_claim
 from release.reference.schema_rows import rows
 from release.reference.status_schema import status_schema
 from tests.docs.pages import PAGES, ROOT, fenced
-from tests.policy.cpu_machines import regular
-from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
-from tests.support.agents import pod_text, running
-from tests.support.nodes import named, node
-from tests.support.pods import app, guaranteed
+from tests.harness.agents import pod_text, running
+from tests.harness.nodes import named, node
+from tests.harness.pods import app, guaranteed
+from tests.policies.cpu_machines import regular
+from tests.reconcile.resizing import EXCLUSIVE, Node, capacity, sizes
 
 REFERENCE = ROOT / "docs/reference"
 

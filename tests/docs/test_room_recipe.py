@@ -9,16 +9,16 @@ from itertools import product
 
 import pytest
 
-from agent.formats.served.heartbeat import Heartbeat
-from agent.model.occupancy import Pinning
-from agent.policy.admission.pod import admit_pod
-from agent.policy.node_fit import OutOfResource, check_node_fit
+from pinfold.model.occupancy import Pinning
+from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.policies.admission.pod import admit_pod
+from pinfold.policies.node_fit import OutOfResource, check_node_fit
 from tests.docs.room_recipe import find_room
-from tests.fleet.agents import Worker
-from tests.policy.cpu_machines import regular
-from tests.policy.resizing import capacity
-from tests.support.nodes import named, node
-from tests.support.pods import app, guaranteed
+from tests.harness.nodes import named, node
+from tests.harness.pods import app, guaranteed
+from tests.occupancy.cluster.agents import Worker
+from tests.policies.cpu_machines import regular
+from tests.reconcile.resizing import capacity
 
 KUBELET = capacity("cpu=16 memory=24Gi pods=6")  # it reserves no CPU, although pinfold does
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.cli import main
-from agent.display.interference import render_finding
-from agent.display.page.parts import PAGE_MARKS
-from agent.formats.results.interference import encode_measurement
-from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.interference import InterferenceMeasures, InterferenceReading
-from agent.policy.reconcile.late_starts import describe_unpinned_start
+from pinfold.commands.cli import main
+from pinfold.enforcement.rules.interference import InterferenceMeasures, InterferenceReading
+from pinfold.model.cpuset import CPUSet
+from pinfold.reconcile.late_starts import describe_unpinned_start
+from pinfold.status.display.interference import render_finding
+from pinfold.status.display.page.parts import PAGE_MARKS
+from pinfold.status.formats.interference import encode_measurement
 from tests.docs.pages import ROOT, fenced, literals
-from tests.support.agents import TWO_SOCKETS, pod_text
+from tests.harness.agents import TWO_SOCKETS, pod_text
 from tests.systemd.document import GUIDES, matches
 
 TROUBLESHOOTING = GUIDES / "troubleshooting.md"
@@ -42,15 +42,15 @@ def test_interference_page_shows_how_a_measurement_is_printed() -> None:
 @pytest.mark.parametrize(
     ("page", "module", "words"),
     [
-        ("concepts/interference.md", "policy/interference_causes.py", "of a CPU on"),
-        ("concepts/interference.md", "policy/interference_causes.py", "enable enforcement.hostIsolation"),
-        ("guides/troubleshooting.md", "policy/reconcile/holding.py", "waiting for exclusive CPUs"),
-        ("guides/troubleshooting.md", "policy/pods/pin_health.py", "most recently below its limit"),
+        ("concepts/interference.md", "explain/rules/interference_causes.py", "of a CPU on"),
+        ("concepts/interference.md", "explain/rules/interference_causes.py", "enable enforcement.hostIsolation"),
+        ("guides/troubleshooting.md", "reconcile/holding.py", "waiting for exclusive CPUs"),
+        ("guides/troubleshooting.md", "enforcement/rules/pin_health.py", "most recently below its limit"),
     ],
 )
 def test_quoted_message_follows_the_template_in_the_source(page: str, module: str, words: str) -> None:
     (shown,) = (line for block in fenced(ROOT / "docs" / page, "text") for line in block.splitlines() if words in line)
-    template = max((text for text in literals(ROOT / "agent" / module) if words in text), key=len)
+    template = max((text for text in literals(ROOT / "agent/pinfold" / module) if words in text), key=len)
     assert [part for part in template.split("X") if part not in shown] == []
 
 

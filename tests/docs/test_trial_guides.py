@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.serve.control_client import CONTROL_SOCKET
+from pinfold.daemon.control.client import CONTROL_SOCKET
 from tests.docs.local_guides import CONCEPTS, Terminal, commands_with_output, local_blocks
 from tests.docs.pages import fenced
-from tests.kube.resizing_cluster import ResizingCluster
-from tests.kube.servers import served
-from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from tests.harness.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.occupancy.delivery.resizing_cluster import ResizingCluster
+from tests.support.kube.servers import served
 from tests.systemd.document import Block, bash_blocks, blocks, guide_path, matches
 
 pytestmark = [

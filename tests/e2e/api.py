@@ -9,7 +9,7 @@ from contextlib import closing
 from typing import Any
 
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 PODS = "/api/v1/namespaces/default/pods"
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from agent.model.cpuset import CPUSet, union
+from pinfold.model.cpuset import CPUSet, union
 from tests.e2e import claims
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import Cluster
 from tests.e2e.device_sequences import FAST, KUBELET, POLICY, STATIC_KUBELET, Arrival, Driver, sequence
 from tests.e2e.numa_node import GPU, NUMA_CPUS, RESERVED, NUMANode, bare_numa_worker
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 
 class Outcome(NamedTuple):

@@ -10,7 +10,7 @@ from itertools import cycle
 from tests.e2e.api import API
 from tests.e2e.cluster import Cluster
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 DRIVER = "accelerator.example.com"

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e import images, packages
 from tests.e2e.api import API, PODS
 from tests.e2e.node import POLLING, SCRIPT, TIMEOUT_SECONDS, Node, allowed_cpus
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 from tests.systemd.cache import REPOSITORY
 
 NODE = "node1"

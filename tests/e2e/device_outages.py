@@ -18,7 +18,7 @@ from tests.e2e.cluster import AGENT, CHART
 from tests.e2e.device_sequences import Driver
 from tests.e2e.node import POLLING, SCRIPT
 from tests.e2e.numa_node import DAEMONSET, GPU, MACHINE, TOKENS, NUMANode, start_simulated_devices
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 PLUGIN_DAEMONSET = "daemonset/pinfold-device-plugin-pool-numa"
@@ -259,7 +259,7 @@ def reboot_without_agent(numa: NUMANode) -> None:
     node.node("down")
     node.node("up", "--bare")
     node.run(SCRIPT.with_name("show-machine.sh"), MACHINE)
-    command = f"setsid {sys.executable} -m agent device-plugin > {log} 2>&1 < /dev/null &"
+    command = f"setsid {sys.executable} -m pinfold device-plugin > {log} 2>&1 < /dev/null &"
     node.run("sh", "-c", command, cwd=REPOSITORY)
     start_simulated_devices(node)
     sockets = ("find", "/var/lib/kubelet/device-plugins/pinfold", "-type", "s", "-newer", "/run/node-prepared")

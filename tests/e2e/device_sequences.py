@@ -14,13 +14,13 @@ from contextlib import contextmanager
 from itertools import takewhile
 from typing import NamedTuple
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import Cluster
 from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS
 from tests.e2e.numa_node import DEVICES_PER_NUMA_NODE, GPU, NUMA_CPUS, TOKENS, VF, NUMANode, numa_worker
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 from tests.systemd.cache import memory_directory
 
 # resource -> the (CPUs, devices) from which a pod is drawn

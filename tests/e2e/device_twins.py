@@ -15,7 +15,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.numa_node import GPU, VF
 from tests.e2e.patch_webhook import PORT
 from tests.e2e.workloads import container, pod
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 from tests.systemd.cache import REPOSITORY
 from tests.twin.compare import Snapshot
 

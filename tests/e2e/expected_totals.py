@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
-from agent.model.cpuset import CPUSet, union
-from agent.model.occupancy import SHORTAGE_ANNOTATION
-from agent.model.pod import CPU_PREFERENCES
-from agent.model.quantity import Quantity
+from pinfold.model.cpuset import CPUSet, union
+from pinfold.model.occupancy import SHORTAGE_ANNOTATION
+from pinfold.model.pod import CPU_PREFERENCES
+from pinfold.model.quantity import Quantity
 from tests.e2e.numa_node import DEVICES_PER_NUMA_NODE, GPU, NUMA_CPUS, RESERVED
 
 PLACEMENT = "kai.scheduler/numa-placement-observed"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.cluster import Cluster
 from tests.e2e.device_sequences import Driver, sequence
 from tests.e2e.numa_node import GPU, NUMA_CPUS, NUMANode, bare_numa_worker

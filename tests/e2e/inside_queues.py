@@ -20,14 +20,14 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from agent.kube.client import HTTPClient
-from agent.kube.kubeconfig import read_kubeconfig
-from tests.accountant.clusters import review
-from tests.accountant.processes import serving
+from pinfold.support.kube.client import HTTPClient
+from pinfold.support.kube.kubeconfig import read_kubeconfig
 from tests.e2e.unusual_pods import generate
-from tests.support.agents import TWO_SOCKETS, running
-from tests.support.certificates import make_ca, make_pair
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.agents import TWO_SOCKETS, running
+from tests.harness.certificates import make_ca, make_pair
+from tests.harness.waiting import wait_for_value, wait_until
+from tests.parts.queues.accountant.clusters import review
+from tests.parts.queues.accountant.processes import serving
 
 NAMESPACE, NODE = sys.argv[2], "simulated"
 PODS, LIMIT = f"/api/v1/namespaces/{NAMESPACE}/pods", 1 << 26

@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
-from tests.support.waiting import wait_for_value
+from pinfold.model.cpuset import CPUSet
+from tests.harness.waiting import wait_for_value
 
 SCRIPT = Path(__file__).with_name("node.sh")
 TIMEOUT_SECONDS = 120

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import grpc
 
-from agent.model.cpuset import CPUSet
-from agent.proto import podresources_v1_pb2 as v1
-from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
-from agent.serve.control_client import ControlClient
+from pinfold.daemon.control.client import ControlClient
+from pinfold.model.cpuset import CPUSet
+from pinfold.proto import podresources_v1_pb2 as v1
+from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 from tests.e2e.cluster import AGENT, Cluster
 from tests.e2e.node import POLLING, Node
 from tests.e2e.workloads import pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 MACHINE = REPOSITORY / "fixtures/sysfs/two-socket-smt"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent import __version__
+from pinfold import __version__
 from tests.release.earlier import extract_release
 
 
@@ -13,7 +13,7 @@ def import_release(cluster, version: str, *paths: str) -> Path:
     directory = extract_release(version, cluster.directory / f"released-{version}", "agent", *paths)
     (directory / "Containerfile").write_text(
         f"FROM localhost/pinfold:{__version__}\nCOPY agent /released/agent\nENV PYTHONPATH=/released\n"
-        "RUN python3 -m compileall -q /released\n"
+        "RUN python3 -m compileall -q /released && sed -i s/pinfold.__main__/agent.__main__/ /opt/pinfold/bin/pinfold\n"
     )
     image, saved = f"localhost/pinfold:{version}", directory / "image.tar"
     cluster.run("buildah", "build", "-t", image, directory)

@@ -18,8 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from time import sleep
 
-from agent.kube.client import HTTPClient, StatusError
-from agent.kube.kubeconfig import read_kubeconfig
+from pinfold.support.kube.client import HTTPClient, StatusError
+from pinfold.support.kube.kubeconfig import read_kubeconfig
 
 ACCESS = read_kubeconfig(Path(os.environ["KUBECONFIG"]))
 PODS, STOP = f"/api/v1/namespaces/{sys.argv[1]}/pods", Path(sys.argv[2])

@@ -16,10 +16,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, WATCH, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 
 CHART = Path(__file__).resolve().parents[2] / "charts/pinfold"
 SYSTEM = "--namespace=kube-system"

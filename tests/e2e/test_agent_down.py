@@ -12,7 +12,7 @@ from release.chart import CHART
 from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod, reboot
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

@@ -6,14 +6,14 @@ import json
 
 import pytest
 
-from agent.model.occupancy import SHORTAGE_ANNOTATION, STATUS_ANNOTATION
+from pinfold.model.occupancy import SHORTAGE_ANNOTATION, STATUS_ANNOTATION
 from tests.e2e.agent_token import AgentToken
 from tests.e2e.api import PODS
 from tests.e2e.cluster import NODE
 from tests.e2e.kubectl_plugin import plugin
 from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod, resize
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

@@ -7,7 +7,7 @@ import re
 import pytest
 import yaml
 
-from agent import __version__
+from pinfold import __version__
 from tests.chart.namespace_policies import limit_range
 from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE
 from tests.e2e.dedicated import in_namespace, pod_security, tainted
@@ -17,7 +17,7 @@ from tests.e2e.kubectl_plugin import plugin
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod, resize
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

@@ -13,7 +13,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.packages import IS_1_33
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.queue_objects import GROUP, SYSTEM, definition, member, pod_group, queue
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
@@ -46,7 +46,7 @@ def test_accountant_enforces_limits_and_keeps_its_certificate_across_upgrades(cl
     assert "denied the request: resize rejected: " in cluster.run("bash", "-c", resize, check=False)
     guide.run(bash_blocks("queues.md", "3. Predict the scheduler's next cycle"))
     exported = cluster.run(
-        sys.executable, "-m", "agent", "queues", "status", guide.clone / "cluster.json", "-o", "json"
+        sys.executable, "-m", "pinfold", "queues", "status", guide.clone / "cluster.json", "-o", "json"
     )
     assert [each["name"] for each in json.loads(exported)["queues"]] == ["team"]
     wait_until(lambda: cluster.metric('pinfold_reports_total{target="accountant"}'), "a report", **POLLING)

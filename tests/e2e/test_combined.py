@@ -19,9 +19,9 @@ from itertools import count, cycle, product
 import grpc
 import pytest
 
-from agent.errors import AgentError
-from agent.model.occupancy import SHORTAGE_ANNOTATION
-from agent.model.pod import CPU_PREFERENCES
+from pinfold.errors import AgentError
+from pinfold.model.occupancy import SHORTAGE_ANNOTATION
+from pinfold.model.pod import CPU_PREFERENCES
 from tests import rotation
 from tests.e2e import claims
 from tests.e2e import expected_totals as expected
@@ -33,7 +33,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.numa_node import GPU, SIMULATED, bare_numa_worker
 from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, pod_group, queue, resource
 from tests.e2e.workloads import pod
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 from tests.systemd.document import bash_blocks
 
 pytestmark = [

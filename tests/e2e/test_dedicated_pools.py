@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from tests.chart.helm import objects_by_name
 from tests.chart.namespace_policies import CASES, limit_range, quota
 from tests.e2e.cluster import AGENT, CHART, NODE

@@ -30,8 +30,8 @@ from tests.e2e.node import POLLING
 from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_device_plugin
 from tests.e2e.releases import import_release
 from tests.e2e.workloads import assert_pinned, container, pod
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.release.earlier import PREVIOUS
-from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 from tests.twin.compare import unexplained
 

@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, RESERVED_CPU, assert_pinned, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -7,14 +7,14 @@ import re
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from tests.e2e.agent_token import AgentToken
 from tests.e2e.cluster import AGENT, EXAMPLES, NODE
 from tests.e2e.guide import read_kubelet_reservations
 from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.packages import IMAGE_PYTHON, KUBERNETES_MINOR
 from tests.e2e.workloads import assert_pinned, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

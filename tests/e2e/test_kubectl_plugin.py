@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.cluster import NODE
 from tests.e2e.guide import snippet
 from tests.e2e.kubectl_plugin import listed, plugin, run_with_plugin
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod, request_cpus
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

@@ -13,7 +13,7 @@ from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.node import POLLING
 from tests.e2e.packages import KUBERNETES_MINOR
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
@@ -79,7 +79,7 @@ def test_doctor_and_metric_report_tasks_that_left_their_cgroup(cluster):
 
 def test_kubelet_starts_with_exported_state_and_can_be_migrated_again(cluster, neighbour):
     def pinfold(*words):
-        return cluster.run(sys.executable, "-m", "agent", "checkpoint", *words, "--apply", "--config", own)
+        return cluster.run(sys.executable, "-m", "pinfold", "checkpoint", *words, "--apply", "--config", own)
 
     cluster.start(pod("db", ONE_CPU))
     cpus, pid = assert_pinned(cluster.first_cpus("db")), cluster.pid("db")

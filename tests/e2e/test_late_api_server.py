@@ -8,10 +8,10 @@ import time
 
 import pytest
 
-from agent.policy.reconcile.completeness import SETTLE_SECONDS
+from pinfold.reconcile.completeness import SETTLE_SECONDS
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("reboots"), pytest.mark.timeout(1200)]
@@ -27,7 +27,7 @@ enforcement: {nri: {}, periodSeconds: 1}
 def test_allocations_survive_a_reboot_when_the_api_server_starts_late(cluster):
     config, log = cluster.directory / "service.yaml", cluster.directory / "log/pinfold.log"
     config.write_text(CONFIG)
-    command = shlex.join([sys.executable, "-m", "agent", "run", "--config", str(config)])
+    command = shlex.join([sys.executable, "-m", "pinfold", "run", "--config", str(config)])
 
     def start_agent():
         cluster.run(

@@ -7,13 +7,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from tests.e2e.cluster import AGENT, KUBELET_CONFIG
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.release.earlier import PREVIOUS
-from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

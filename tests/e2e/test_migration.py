@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from agent.model.occupancy import NOT_PINNED_ANNOTATION
+from pinfold.model.occupancy import NOT_PINNED_ANNOTATION
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import SECTIONS, commands
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("migration"), pytest.mark.timeout(1200)]
 

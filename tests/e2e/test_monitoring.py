@@ -12,7 +12,7 @@ from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
-from tests.support.waiting import wait_for_value
+from tests.harness.waiting import wait_for_value
 from tests.systemd.document import GUIDES
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

@@ -6,18 +6,18 @@ import json
 
 import pytest
 
-from agent.model.quantity import Quantity
+from pinfold.model.quantity import Quantity
 from tests.docs.room_recipe import find_room
 from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
-from tests.support.waiting import wait_for_value
+from tests.harness.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 READ_REPORT = """
-from agent.client import connect
-from agent.proto.node_v1_pb2 import GetOccupancyRequest
+from pinfold.client import connect
+from pinfold.proto.node_v1_pb2 import GetOccupancyRequest
 
 with connect() as node:
     print(node.stub.GetOccupancy(GetOccupancyRequest()).report_json)

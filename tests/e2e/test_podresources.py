@@ -6,17 +6,17 @@ import json
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, RESERVED_CPU, assert_pinned, container, pod
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 CLIENT = """
 import json, grpc
 from google.protobuf.json_format import MessageToDict
-from agent.proto import podresources_v1_pb2 as v1, podresources_v1_pb2_grpc as rpc
+from pinfold.proto import podresources_v1_pb2 as v1, podresources_v1_pb2_grpc as rpc
 
 lister = rpc.PodResourcesListerStub(grpc.insecure_channel("unix:/var/lib/kubelet/pod-resources/kubelet.sock"))
 print(json.dumps([MessageToDict(response) for response in (

@@ -18,7 +18,7 @@ from tests.e2e.guide import SECTIONS, snippet
 from tests.e2e.node import POLLING
 from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, member, pod_group, queue, resource
 from tests.e2e.workloads import ONE_CPU, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("queues"), pytest.mark.timeout(1200)]

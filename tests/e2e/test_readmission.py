@@ -13,19 +13,19 @@ from itertools import count
 import pytest
 import yaml
 
-from agent.formats.stored.kubelet_files.handover import CPU_FILE, MEMORY_FILE, read_files
-from agent.formats.workloads.pods import encode_pod
-from agent.model.derived import without_key
-from agent.model.state import Grants
-from agent.model.versions import parse_minor_version
+from pinfold.checkpoints.formats.kubelet.handover import CPU_FILE, MEMORY_FILE, read_files
+from pinfold.model.derived import without_key
+from pinfold.model.state import Grants
+from pinfold.model.versions import parse_minor_version
+from pinfold.pods.formats.pods import encode_pod
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import KUBELET_CONFIG
 from tests.e2e.node import TIMEOUT_SECONDS
 from tests.e2e.workloads import IDLE, container, pod
-from tests.migration.rolled_back import CASES, GATE, TWO_SOCKETS, generate_nodes
-from tests.migration.starting_kubelet import ALLOCATES
-from tests.support.machines import read_machine
-from tests.support.waiting import wait_until
+from tests.harness.machines import read_machine
+from tests.harness.waiting import wait_until
+from tests.tools.migration.rolled_back import CASES, GATE, TWO_SOCKETS, generate_nodes
+from tests.tools.migration.starting_kubelet import ALLOCATES
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("migration"), pytest.mark.timeout(1200)]
 

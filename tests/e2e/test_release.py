@@ -12,14 +12,14 @@ from importlib.metadata import distributions
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from release.bundle import run
 from tests.e2e import packages
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import SECTIONS, commands
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("release"), pytest.mark.timeout(1800)]

@@ -7,12 +7,12 @@ import re
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from agent.model.occupancy import SHORTAGE_ANNOTATION
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import SHORTAGE_ANNOTATION
 from tests.e2e.kubectl_plugin import run_with_plugin
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod, request_cpus, resize
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks, blocks, guide_path, matches
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]

@@ -9,8 +9,8 @@ import pytest
 from tests.e2e.cluster import AGENT
 from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
-from tests.kube import silent_listener
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
+from tests.support.process import silent_listener
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

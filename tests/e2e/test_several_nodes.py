@@ -9,14 +9,14 @@ import json
 
 import pytest
 
-from agent.policy.startup_taint import STARTUP_TAINT
+from pinfold.reconcile.startup_taint import STARTUP_TAINT
 from tests.e2e.agent_token import AgentToken
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import snippet
 from tests.e2e.kubectl_plugin import plugin
 from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.document import GUIDES
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("several-nodes"), pytest.mark.timeout(1200)]

@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from agent.node.state.store import StateStore
+from pinfold.checkpoints.store import StateStore
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.kubectl_plugin import run_with_plugin
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, RESERVED_CPU, assert_pinned, pod, program, reboot, resize
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.node_vm.program import read_affinities
-from tests.support.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

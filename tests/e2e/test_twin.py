@@ -12,7 +12,7 @@ import pytest
 
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import IDLE, container, pod
-from tests.support.waiting import wait_for_value
+from tests.harness.waiting import wait_for_value
 from tests.systemd.cache import REPOSITORY
 from tests.twin.allowances import by_kubelet_rule, count_cpus, in_kernel
 from tests.twin.allowed import ALLOWED, compare_shape, side_effects

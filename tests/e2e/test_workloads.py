@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from agent.model.pod import CPU_PREFERENCES
+from pinfold.model.pod import CPU_PREFERENCES
 from tests.e2e.cluster import AGENT
 from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import IDLE, ONE_CPU, assert_pinned, container, pod, resize
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -13,19 +13,19 @@ from pathlib import Path
 
 import grpc
 
-from agent.model.cpuset import CPUSet
-from agent.proto import podresources_v1_pb2 as v1
-from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
-from agent.serve.control_client import ControlClient
+from pinfold.daemon.control.client import ControlClient
+from pinfold.model.cpuset import CPUSet
+from pinfold.proto import podresources_v1_pb2 as v1
+from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 from tests.e2e import claims
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import NODE, Cluster
 from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod, program
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.waiting import wait_for_value, wait_until
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import memory_directory
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 KUBELET, PINFOLD = "static kubelet", "pinfold"
 _SETTINGS = 'reservedSystemCPUs: "0"\nmaxPods: 300\n'

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 
-from agent import __version__
-from agent.model.cpuset import CPUSet
+from pinfold import __version__
+from pinfold.model.cpuset import CPUSet
 from tests.e2e.node import POLLING
+from tests.harness.waiting import wait_until
 from tests.node_vm.program import NOBODY, PROGRAM
-from tests.support.waiting import wait_until
 
 ONE_CPU = {"limits": {"cpu": "1", "memory": "64Mi"}}
 IDLE = "trap exit TERM; sleep 3600 & wait"

@@ -12,7 +12,7 @@ import pytest
 from pyfakefs.fake_filesystem import FakeFilesystem
 from pyfakefs.fake_filesystem_unittest import Patcher
 
-from tests.support.shared import SELECTED
+from tests.harness.shared import SELECTED
 
 MACHINE = SELECTED.parent / "sysfs" / "q-hugepages-1g"  # 2 sockets of 2 cores, 2 NUMA nodes
 

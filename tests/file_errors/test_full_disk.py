@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.accountant.store import AccountantStore, StoreError
-from agent.errors import AgentError
-from agent.node.state.report_spool import ReportSpool, ReportSpoolError
-from agent.node.state.store import StateStore, StateWriteError
-from agent.node.state.support_archive import SupportArchive, is_support_archive
-from tests.accountant.clusters import report
-from tests.support.states import small_state
+from pinfold.checkpoints.store import StateStore, StateWriteError
+from pinfold.errors import AgentError
+from pinfold.occupancy.delivery.spool import ReportSpool, ReportSpoolError
+from pinfold.parts.queues.accountant.store import AccountantStore, StoreError
+from pinfold.tools.doctor.support_archive import SupportArchive, is_support_archive
+from tests.harness.states import small_state
+from tests.parts.queues.accountant.clusters import report
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 LeaveFree = Callable[[int], None]

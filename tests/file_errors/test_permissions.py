@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from pyfakefs.fake_filesystem import FakeFilesystem
 
-from agent.accountant.object_files import ObjectFileError, ObjectFiles
-from agent.config.load import ConfigError, load
-from agent.kube.sources.manifests import ManifestDirectory
-from agent.model.problems import describe_failure
-from agent.node.doctor import Severity, check_writable_directories
-from agent.node.state.store import StateReadError, StateStore
-from agent.serve.sockets import SocketAccess, SocketFile
-from tests.support.agents import pod_text
-from tests.support.states import small_state
+from pinfold.checkpoints.store import StateReadError, StateStore
+from pinfold.config.load import ConfigError, load
+from pinfold.model.problems import describe_failure
+from pinfold.parts.queues.accountant.object_files import ObjectFileError, ObjectFiles
+from pinfold.pods.sources.manifests import ManifestDirectory
+from pinfold.support.servers.sockets import SocketAccess, SocketFile
+from pinfold.tools.doctor.node import Severity, check_writable_directories
+from tests.harness.agents import pod_text
+from tests.harness.states import small_state
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.node.machine.sysfs import SysfsError
-from agent.node.machine.topology import read_topology
+from pinfold.topology.sysfs.files import SysfsError
+from pinfold.topology.sysfs.reader import read_topology
 
 CPU = "sys/devices/system/cpu"
 NODE = "sys/devices/system/node"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from agent.commands.config import check
-from agent.config.load import load
-from agent.errors import AgentError
-from agent.setup.ineffective import find_path_mistakes
-from agent.setup.sources import build_connection_settings
+from pinfold.commands.config import check
+from pinfold.config.load import load
+from pinfold.config.setup.ineffective import find_path_mistakes
+from pinfold.config.setup.sources import build_connection_settings
+from pinfold.errors import AgentError
+from tests.harness.agents import TWO_SOCKETS
 from tests.mistakes.verdicts import Outcome, run
-from tests.support.agents import TWO_SOCKETS
 
 # A guide's settings are added to those of an installation.
 INSTALLED = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0", "node": {"root": str(TWO_SOCKETS)}}

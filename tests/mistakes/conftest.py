@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from agent.commands import agent_discovery
-from agent.config import load, misplaced
+from pinfold.commands import agent_discovery
+from pinfold.config import load, misplaced
 from tests.mistakes.verdicts import check_mistakes
 
 
@@ -16,7 +16,7 @@ def no_host(tmp_path, monkeypatch, unpacked_sample):
     monkeypatch.chdir(tmp_path)
     for module in (load, misplaced):
         monkeypatch.setattr(module, "DEFAULT_PATH", tmp_path / "etc/config.yaml")
-    monkeypatch.setattr("agent.setup.kubelet.settings.fetch_kubelet_configz", lambda config: b"")
+    monkeypatch.setattr("pinfold.config.setup.kubelet.settings.fetch_kubelet_configz", lambda config: b"")
     for name in ("CONTROL_SOCKET", "PODRESOURCES_SOCKET"):
         monkeypatch.setattr(agent_discovery, name, tmp_path / "missing.sock")
     for name in [name for name in os.environ if name.startswith(("PINFOLD_", "KUBE"))]:

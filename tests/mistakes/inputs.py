@@ -12,9 +12,9 @@ from typing import Any
 
 import yaml
 
-from agent.config.schema import Config
-from agent.model.queue import QUEUE_LABEL
-from agent.policy.pods.known_keys import Place, list_known_keys
+from pinfold.config.schema import Config
+from pinfold.model.queue import QUEUE_LABEL
+from pinfold.policies.pods.known_keys import Place, list_known_keys
 from tests.docs.pages import ROOT, command_lines, fenced, marked
 from tests.systemd.document import list_guides
 
@@ -24,7 +24,7 @@ PAGES = (
     *(ROOT / "docs/reference" / name for name in ("configuration.md", "helm.md")),
     ROOT / "examples/kubernetes/README.md",
 )
-EXAMPLES = (*sorted((ROOT / "examples").rglob("*.yaml")), files("agent.examples") / "queues.yaml")
+EXAMPLES = (*sorted((ROOT / "examples").rglob("*.yaml")), files("pinfold.tools.examples") / "queues.yaml")
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _HERE_DOCUMENT = re.compile(r"^([^\n]*)<<'?END'?[^\n]*\n(.*?)^END$", re.MULTILINE | re.DOTALL)
 _ECHO = re.compile(r"echo '([^']+)' > (\S+)")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 
-from agent.daemon.observe.observer import PodSources
-from agent.formats.workloads.pod_templates import decode_templates
-from agent.kube.sources.listed_pods import PodCache
-from agent.kube.sources.source import PodSourceRunner
-from agent.model.queue import QUEUE_LABEL
-from agent.policy.admission.lint import lint_pod
-from agent.policy.feature_gates import FeatureGates
-from agent.serve.health import HealthChecks
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.model.queue import QUEUE_LABEL
+from pinfold.pods.formats.workloads.pod_templates import decode_templates
+from pinfold.pods.lint.resources import lint_pod
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.pods.sources.source import PodSourceRunner
+from pinfold.policies.feature_gates import FeatureGates
+from pinfold.support.servers.health import HealthChecks
 
 PREFERENCES, PREEMPTIBILITY = "pinfold.dev/cpu-preferences", "kai.scheduler/preemptibility"
 

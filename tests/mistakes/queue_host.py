@@ -6,14 +6,14 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 
-from agent.accountant.objects import QueueObjectPoller
-from agent.accountant.server import options_from_config
-from agent.accountant.service import AccountantService
-from agent.commands.config_findings import Impact, Target, check_config
-from agent.config.load import load
-from agent.daemon.host_queues.access import build_queue_access
-from agent.serve.health import HealthChecks
-from tests.daemon.queued_host import QueuedHost
+from pinfold.config.load import load
+from pinfold.parts.queues.accountant.objects import QueueObjectPoller
+from pinfold.parts.queues.accountant.server import options_from_config
+from pinfold.parts.queues.accountant.service import AccountantService
+from pinfold.parts.teams.access import build_queue_access
+from pinfold.support.servers.health import HealthChecks
+from pinfold.tools.doctor.config_findings import Impact, Target, check_config
+from tests.parts.teams.queued_host import QueuedHost
 
 
 def queue_object(name: str, quota: int = 2000, limit: int = 4000, **spec) -> dict:

@@ -8,12 +8,12 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from agent.commands.config import check as config_check
+from pinfold.commands.config import check as config_check
+from tests.harness.agents import TWO_SOCKETS, Agent
 from tests.mistakes import inputs
 from tests.mistakes.changes import Mistake, make_file_mistakes, make_mistakes
 from tests.mistakes.configurations import check_installed, check_settings, install, relocate
 from tests.mistakes.verdicts import run, why_silent
-from tests.support.agents import TWO_SOCKETS, Agent
 
 EXCEPTIONS = {
     r"enforcement\.nri\.socket: value (?!type)": "`config check` connects to this socket, which test_preflight.py tests",

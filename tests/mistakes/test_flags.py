@@ -14,13 +14,13 @@ from functools import cache
 import click
 import pytest
 
-from agent.cli import cli
+from pinfold.commands.cli import cli
+from tests.harness.agents import pod_text, queued_pod_text, running
+from tests.harness.service_node import Node
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_command_mistakes
 from tests.mistakes.configurations import install
 from tests.mistakes.verdicts import Outcome, check_mistakes, run, why_silent
-from tests.support.agents import pod_text, queued_pod_text, running
-from tests.support.service_node import Node
 
 READS_ONLY = re.compile(
     r"status|explain|occupancy|docs|replay|config show|queues (?!serve)|checkpoint (repair|export) .*--plan"
@@ -116,7 +116,7 @@ def test_mistake_in_a_command_line_is_named(check, agent):
 @pytest.mark.long
 def test_mistake_in_a_value_of_pin_or_unpin_is_named(long_tier, tmp_path, monkeypatch):
     machine = Node(tmp_path)
-    monkeypatch.setattr("agent.commands.pin._create_host_clients", lambda socket: machine.host)
+    monkeypatch.setattr("pinfold.commands.pin._create_host_clients", lambda socket: machine.host)
 
     @cache
     def run_and_undo(*arguments):

@@ -6,7 +6,7 @@ import copy
 import re
 from functools import partial
 
-from agent.errors import AgentError
+from pinfold.errors import AgentError
 from tests.mistakes import inputs
 from tests.mistakes.changes import Mistake, make_mistakes, misspell_label, seeded
 from tests.mistakes.pods import PREEMPTIBILITY, KubernetesNode, advice, lint, pod, workload

@@ -7,11 +7,11 @@ import re
 from dataclasses import replace
 from functools import cache
 
-from agent.commands.explain import command as explain
+from pinfold.commands.explain import command as explain
+from tests.harness.agents import TWO_SOCKETS
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_mistakes
 from tests.mistakes.verdicts import Outcome, run, why_silent
-from tests.support.agents import TWO_SOCKETS
 
 CONFIG = inputs.ROOT / "examples/pod-level/scope-pod.yaml"
 EXCEPTIONS = {

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from agent.accountant.queries import NotInSyncError, QueueQueries
-from agent.daemon.host_queues.input_check import check_queue_input
-from agent.formats.queues.queue_objects import decode_objects
-from agent.queues.output.text import remark_lines
+from pinfold.parts.queues.accountant.queries import NotInSyncError, QueueQueries
+from pinfold.parts.queues.display.text import remark_lines
+from pinfold.parts.queues.formats.queue_objects import decode_objects
+from pinfold.parts.teams.input_check import check_queue_input
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_mistakes
 from tests.mistakes.queue_host import FileHost, queue_object

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from agent.kube.sources.manifests import ManifestDirectory
-from agent.model.problems import UNKNOWN_POD, select_for_pods
+from pinfold.model.problems import UNKNOWN_POD, select_for_pods
+from pinfold.pods.sources.manifests import ManifestDirectory
 
 FLOW = """\
 apiVersion: v1

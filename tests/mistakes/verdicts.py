@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from agent.cli import run_command
+from pinfold.commands.cli import run_command
 from tests.mistakes.changes import SEED, seeded
 
 _REMEDY = re.compile(

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.model.cpuset import MAX_CPUS, CPUListError, CPUSet, format_list, union
+from pinfold.model.cpuset import MAX_CPUS, CPUListError, CPUSet, format_list, union
 
 ids = st.sets(st.integers(0, 200))
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.model.derived import IncrementalCache, find_changed_slices
+from pinfold.model.derived import IncrementalCache, find_changed_slices
 
 mappings = st.dictionaries(st.sampled_from("abcd"), st.sampled_from([None, 1, 2]))
 

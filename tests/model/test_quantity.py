@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.model.quantity import MAX_BINARY, Quantity, QuantityError, QuantityFormat
-from tests.support.pods import quantities
+from pinfold.model.quantity import MAX_BINARY, Quantity, QuantityError, QuantityFormat
+from tests.harness.pods import quantities
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 
-from agent.model.pod import Container, ContainerKind, add, aggregate, is_pod_level_resource, maximum
-from tests.support.pods import amounts, app, containers, init, sidecar, spelt
+from pinfold.model.pod import Container, ContainerKind, add, aggregate, is_pod_level_resource, maximum
+from tests.harness.pods import amounts, app, containers, init, sidecar, spelt
 
 
 def test_sum_and_maximum_include_resources_of_all_lists() -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.support.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 JOB = Path("/job")
 CGROUP = Path("/sys/fs/cgroup")
@@ -89,7 +89,7 @@ def until(done: Callable[[], Any], what: str, interval: float | None = None) -> 
 
 
 def status() -> Any:
-    from agent.serve.control_client import ControlClient
+    from pinfold.daemon.control.client import ControlClient
 
     return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0, any_version=True).call("status", {})
 
@@ -133,7 +133,7 @@ def install_unit(config: str) -> list[dict[str, Any]]:
 
 def allow_slow_passes() -> None:
     """On emulated CPUs, a pass of host isolation can take longer than the 2 s for which a start waits."""
-    module = Path("/opt/pinfold/site/agent/daemon/enforce/host_isolation.py")
+    module = Path("/opt/pinfold/site/pinfold/daemon/enforce/host_isolation.py")
     module.write_text(module.read_text().replace("\n_WAIT_SECONDS = 2.0", "\n_WAIT_SECONDS = 50.0"))
 
 
@@ -173,6 +173,6 @@ def install_program() -> None:
     """Install a `pinfold` command that runs the code in /job/site."""
     program = Path("/opt/pinfold/bin/pinfold")
     program.parent.mkdir(parents=True)
-    program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/bin/python3 -m agent "$@"\n')
+    program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/bin/python3 -m pinfold "$@"\n')
     program.chmod(0o755)
     Path("/usr/local/bin/pinfold").symlink_to(program)

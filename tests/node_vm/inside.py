@@ -70,7 +70,7 @@ def manifest(name: str, resources: dict[str, Any], containers: dict[str, dict[st
 
 def scope_of(name: str, container: str) -> Path:
     """Return the cgroup of a container that was started with `pinfold exec`."""
-    from agent.policy.cgroups.systemd_units import container_scope
+    from pinfold.enforcement.rules.systemd_units import container_scope
 
     return CGROUP / container_scope(PurePosixPath("pinfold.slice"), str(pod(name)["uid"]), container)
 
@@ -176,7 +176,7 @@ def drift() -> Any:
 
 def partition() -> Any:
     """Move a CPU of the shared pool into a cpuset partition, as another program might."""
-    from agent.serve.control_client import ControlClient
+    from pinfold.daemon.control.client import ControlClient
 
     group, known = CGROUP / "realtime", repairs()
     group.mkdir()

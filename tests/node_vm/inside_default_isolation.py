@@ -53,7 +53,7 @@ def list_threads(name: str) -> list[int]:
 
 def affinities(*names: str) -> dict[str, list[str]]:
     """Return the distinct affinities of each service's threads."""
-    from agent.model.cpuset import CPUSet
+    from pinfold.model.cpuset import CPUSet
 
     return {name: sorted({str(CPUSet.of(os.sched_getaffinity(each))) for each in list_threads(name)}) for name in names}
 
@@ -78,7 +78,7 @@ def observe(*more: str) -> dict[str, Any]:
 
 def seconds_until_left(cpus: str) -> float:
     """Return how long it takes from now until an ordinary service has left these CPUs. The agent is not asked."""
-    from agent.model.cpuset import CPUSet
+    from pinfold.model.cpuset import CPUSet
 
     began, (thread,) = time.monotonic(), list_threads("plain")
     until(lambda: not os.sched_getaffinity(thread) & set(CPUSet.parse(cpus)), "the others to leave", interval=0.05)
@@ -117,7 +117,7 @@ def second_restart() -> Any:
 
 def busy_neighbors() -> Any:
     """Keep the pinned CPUs busy beside 16 busy processes. Count their time, and trace which tasks have run on them."""
-    from agent.model.cpuset import CPUSet
+    from pinfold.model.cpuset import CPUSet
 
     cpus, group = CPUSet.parse(cpus_of("db")), CGROUP / "pinfold.slice/pinfold-pin.db.slice"
     loop = "for i in $(seq {}); do while :; do :; done & done; wait"
@@ -166,8 +166,8 @@ def container() -> Any:
 
 
 def command() -> Any:
-    from agent.node.machine.processes import Process
-    from agent.serve.control_client import PREPARE, ExecRequest
+    from pinfold.daemon.control.client import PREPARE, ExecRequest
+    from pinfold.enforcement.processes import Process
 
     manifest("job", {}, {"main": {"limits": {"cpu": "1", "memory": "64Mi"}}})
     call("look")

@@ -52,7 +52,7 @@ AS_A_USER = (
     *("systemd-run", "--quiet", "--pipe", "--wait", "-pUser=nobody", "-pProtectProc=invisible"),
     *("-pEnvironment=PYTHONPATH=/opt/pinfold/site", "python3", "-c"),
     (
-        "import json; from agent.commands.explain_interference import diagnose_interference; "
+        "import json; from pinfold.commands.explain_interference import diagnose_interference; "
         "print(json.dumps(diagnose_interference(json.load(open('/run/site.json')))))"
     ),
 )
@@ -153,7 +153,7 @@ def own_threads() -> Any:
 
 
 def busy_service() -> Any:
-    from agent.serve.control_client import ControlClient
+    from pinfold.daemon.control.client import ControlClient
 
     client = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
     generation, cpu, began = status()["generation"], int(reading()["cpus"]), time.monotonic()

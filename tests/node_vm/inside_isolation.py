@@ -31,7 +31,7 @@ SLEEP = "[Service]\nType=exec\nExecStart=/bin/sleep infinity\n"
 
 def host() -> dict[str, str]:
     """Return every host setting that host isolation may change, each as a CPU list."""
-    from agent.node.machine.sysfs import parse_mask
+    from pinfold.topology.sysfs.files import parse_mask
 
     groups = [CGROUP / name for name in ("init.scope", "system.slice", "admin.slice", "pinfold.slice")]
     found = {group.name: (group / "cpuset.cpus.effective").read_text().strip() for group in groups if group.exists()}
@@ -48,7 +48,7 @@ def delivered() -> dict[str, str]:
 
 
 def call(method: str, **params: Any) -> Any:
-    from agent.serve.control_client import ControlClient
+    from pinfold.daemon.control.client import ControlClient
 
     return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call(method, params)
 
@@ -130,8 +130,8 @@ def busy_service() -> Any:
 
 def first_instruction() -> Any:
     """Start a container immediately after its pod is admitted, as NRI does, and record the host's CPU settings."""
-    from agent.node.machine.processes import Process
-    from agent.serve.control_client import PREPARE, ExecRequest
+    from pinfold.daemon.control.client import PREPARE, ExecRequest
+    from pinfold.enforcement.processes import Process
 
     process = Process.from_pid(subprocess.Popen(["sleep", "100000"]).pid)
     manifest("cache", {}, {"main": {"limits": {"cpu": "2", "memory": "64Mi"}}})
@@ -198,7 +198,7 @@ def write_units(files: dict[str, str]) -> None:
 
 def affinities(*names: str) -> dict[str, str]:
     """Return the CPU affinity of each service's process; "" if it has none."""
-    from agent.model.cpuset import CPUSet
+    from pinfold.model.cpuset import CPUSet
 
     pids = {name: [path.read_text().split() for path in CGROUP.rglob(f"{name}.service/cgroup.procs")] for name in names}
     return {
@@ -208,11 +208,11 @@ def affinities(*names: str) -> dict[str, str]:
 
 def hand_pinned_units() -> Any:
     """Turn isolation on beside running and stopped units that are confined to the CPUs of the pods, and then off."""
-    from agent.commands.doctor import _check_host_units
-    from agent.config.load import load
-    from agent.model.cpuset import CPUSet
-    from agent.node.cgroups.systemd import SystemdBus
-    from agent.node.host.units import UnitReader, query_unit_settings
+    from pinfold.commands.doctor import _check_host_units
+    from pinfold.config.load import load
+    from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+    from pinfold.model.cpuset import CPUSet
+    from pinfold.pins.units import UnitReader, query_unit_settings
 
     db, cache = (pod(name)["containers"][0]["cpus"] for name in ("db", "cache"))
     first, second = CPUSet.parse(cache)
@@ -286,7 +286,7 @@ def hand_pinned_units() -> Any:
 
 
 def banned() -> str:
-    from agent.node.machine.sysfs import parse_mask
+    from pinfold.topology.sysfs.files import parse_mask
 
     with socket.socket(socket.AF_UNIX) as peer:
         peer.connect(str(next(Path("/run/irqbalance").glob("*.sock"))))
@@ -328,11 +328,11 @@ def irqbalance() -> Any:
 
 def isolate_until(writes: int) -> int:
     """Apply host isolation in a child process that is killed after `writes` kernel writes, and return its exit status."""
-    from agent.model.cpuset import CPUSet
-    from agent.node.host.isolator import Isolator
-    from agent.node.host.settings import HostFiles, HostSettings
-    from agent.node.state.host_record import HostRecordFile
-    from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, workload_cgroups
+    from pinfold.isolation.host_record import HostRecordFile
+    from pinfold.isolation.isolator import Isolator
+    from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget, workload_cgroups
+    from pinfold.isolation.settings import HostFiles, HostSettings
+    from pinfold.model.cpuset import CPUSet
 
     class Files(HostFiles):
         left = writes
@@ -360,7 +360,7 @@ def killed_at_writes() -> Any:
 
     The command runs in this process, because Python starts slowly under emulation.
     """
-    from agent.commands.release import command
+    from pinfold.commands.release import command
 
     sh("systemctl", "stop", "pinfold")
     seen: dict[str, Any] = {"before": host(), "runs": []}

@@ -225,11 +225,11 @@ def raise_timeouts() -> None:
     longer than 2 s.
     """
     for name, constant, value in (
-        ("formats/**/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
-        ("node/cgroups/systemd", "TIMEOUT_SECONDS", 60),
+        ("**/formats/**/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
+        ("**/cgroups/systemd/client", "TIMEOUT_SECONDS", 60),
         ("daemon/**/host_isolation", "_WAIT_SECONDS", 60),
     ):
-        (module,) = Path("/opt/pinfold/site/agent").glob(f"{name}.py")
+        (module,) = Path("/opt/pinfold/site/pinfold").glob(f"{name}.py")
         text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
         assert count == 1, f"{module} no longer defines {constant}"
         module.write_text(text)
@@ -312,7 +312,7 @@ def pod_pool() -> Any:
 
 def change_mode(method: str, params: dict[str, bool]) -> Any:
     """Pause, resume or release the node. Retry while the agent reports the change as pending, as it does on a slow disk."""
-    from agent.serve.control_client import ControlClient
+    from pinfold.daemon.control.client import ControlClient
 
     control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0, any_version=True)
     (response,) = until(lambda: [control.call(method, params)], method, interval=1)
@@ -386,7 +386,7 @@ def daemonset() -> Any:
     shutil.copy(JOB / "pinfold.json", MANIFESTS)
     try:
         until(lambda: "NRI is connected" in agent_log() and status()["ready"], "the agent's pod", interval=2)
-        agent = Path("/proc", sh("pgrep", "-f", "agent run")["said"].strip())
+        agent = Path("/proc", sh("pgrep", "-f", "pinfold run")["said"].strip())
         seen["taken over"] = running()
         seen["oom_score_adj"] = int((agent / "oom_score_adj").read_text())
         create_pod("new", new=guaranteed("2"))

@@ -311,7 +311,7 @@ def start_service(name: str, arguments: str) -> Path:
 
 def fill_numa_node(stack: ExitStack, node: int, leave_mib: int) -> None:
     """Use a NUMA node's memory in a process that pinfold does not know."""
-    from agent.node.machine.numa import read_available_memory
+    from pinfold.topology.sysfs.numa import read_available_memory
 
     mib = (read_available_memory(Path("/"))[node]["memory"] >> 20) - leave_mib
     assert "exit" not in touch(stack, CGROUP, mib, prefix=f"choom -n -900 -- numactl --membind={node}")

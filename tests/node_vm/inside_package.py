@@ -79,7 +79,7 @@ def workloads() -> dict[str, Any]:
 
 
 def parse_cpus(text: str) -> list[int]:
-    from agent.model.cpuset import CPUSet
+    from pinfold.model.cpuset import CPUSet
 
     return list(CPUSet.parse(text.strip()))
 

@@ -100,7 +100,7 @@ def start() -> Any:
     edit_kubelet_config({"maxPods": 250, "reservedSystemCPUs": "0-1"})
     install_unit(CONFIG)
     raise_timeouts()
-    with (SITE / "agent/node/cgroups/systemd.py").open("a") as module:
+    with (SITE / "agent/pinfold/enforcement/cgroups/systemd/client.py").open("a") as module:
         module.write(COUNTER)
     start_probes()
     run("systemctl", "daemon-reload")

@@ -141,7 +141,7 @@ def sleepers(seconds: str) -> list[str]:
 
 
 def call(method: str, **params: Any) -> Any:
-    from agent.serve.control_client import ControlClient
+    from pinfold.daemon.control.client import ControlClient
 
     return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=TIMEOUT_SECONDS).call(method, params)
 
@@ -150,8 +150,8 @@ def pinfold(*arguments: str) -> dict[str, str]:
     """Run `pinfold pin` or `pinfold unpin` in this process, which saves the start of Python."""
     from click.testing import CliRunner
 
-    from agent.commands import pin
-    from agent.errors import AgentError
+    from pinfold.commands import pin
+    from pinfold.errors import AgentError
 
     ran = CliRunner().invoke(getattr(pin, arguments[0]), [*arguments[1:], "--socket=/run/pinfold/control.sock"])
     if isinstance(ran.exception, AgentError):
@@ -223,8 +223,8 @@ def hand_pinned() -> Any:
 
 def manager_affinity() -> Any:
     """Start a container that inherits systemd's affinity, which has one of its two CPUs."""
-    from agent.node.machine.processes import Process
-    from agent.serve.control_client import PREPARE, ExecRequest
+    from pinfold.daemon.control.client import PREPARE, ExecRequest
+    from pinfold.enforcement.processes import Process
 
     manifest("half", {}, {"main": {"limits": {"cpu": "2", "memory": "64Mi"}}})
     call("look")

@@ -133,8 +133,8 @@ def wait_for_no_quota(subject: str) -> None:
 
 def resize_memory(*pods: str) -> None:
     """Make the runtime call of an in-place resize, which the kubelet does not offer for static pods."""
-    from agent.node.cgroups.runtime import CRIClient, cri
-    from agent.process.bounded_calls import BoundedCalls
+    from pinfold.enforcement.runtime.cri import CRIClient, cri
+    from pinfold.support.process.bounded_calls import BoundedCalls
 
     client = CRIClient(RUNTIME, 120, BoundedCalls(120))
     for subject, group in list_cgroups(list_pods()).items():

@@ -40,14 +40,14 @@ def build_job(directory: Path, checks: Iterable[str]) -> Path:
     checks: those of the rotation whose steps the guest runs; see `guest.exhaustive`.
     """
     job = directory / "job"
-    (job / "tests/support").mkdir(parents=True)
+    (job / "tests/harness").mkdir(parents=True)
     (directory / "wheel").mkdir()
     wheel = build_wheel(directory / "wheel")
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", f"--find-links={dependency_wheels()}"]
     run([*install, f"--python-version={PYTHON}", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)])
     for name in ("systemd", "tests/node_vm", "tests/twin"):
         shutil.copytree(REPOSITORY / name, job / name)
-    shutil.copy(REPOSITORY / "tests/support/waiting.py", job / "tests/support")
+    shutil.copy(REPOSITORY / "tests/harness/waiting.py", job / "tests/harness")
     (job / "checks").write_text(" ".join(checks))
     return job
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks, guide_path, sections
 

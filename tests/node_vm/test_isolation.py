@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet, union
+from pinfold.model.cpuset import CPUSet, union
 from tests.node_vm.scenario import Seen, run_scenario, step
 
 pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:isolation"), pytest.mark.timeout(3600)]

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod

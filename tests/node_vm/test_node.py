@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from pinfold.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.cache import SUITE
 from tests.systemd.document import bash_blocks

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet, union
+from pinfold.model.cpuset import CPUSet, union
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.cache import REPOSITORY
 from tests.systemd.document import sections

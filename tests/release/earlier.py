@@ -27,14 +27,19 @@ PREVIOUS = list(COMMITS)[-1]
 
 
 def extract_release(version: str, directory: Path, *paths: str) -> Path:
-    """Extract these paths of a release, or all of it, into the directory, and return that."""
-    command = ["git", "-C", REPOSITORY, "archive", COMMITS[version], *paths]
+    """Extract these paths of a release or commit, or all of it, into the directory, and return that."""
+    command = ["git", "-C", REPOSITORY, "archive", COMMITS.get(version, version), *paths]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"the checkout lacks commit {COMMITS[version]}")
+        pytest.skip(f"the checkout lacks commit {COMMITS.get(version, version)}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extractall(directory)
     return directory
+
+
+def find_import_root(tree: Path) -> Path:
+    """Return the directory from which Python imports the packages of a source tree. Up to 0.9.0, that is its root."""
+    return tree / "agent" if (tree / "agent/pinfold").is_dir() else tree
 
 
 def pack_release(version: str, directory: Path) -> Path:

@@ -20,7 +20,7 @@ def test_api_docs_build_without_warnings(tmp_path: Path) -> None:
     for name in PUBLIC:
         page = tmp_path / name.replace(".", "/")
         assert page.with_suffix(".html").is_file(), name
-    assert "connect" in (tmp_path / "agent/client.html").read_text(encoding="utf-8")
+    assert "connect" in (tmp_path / "pinfold/client.html").read_text(encoding="utf-8")
     assert not list(tmp_path.rglob("*_pb2*"))
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from release import OLDEST_PYTHON
 from release.bundle import BuildError
 from release.deb import make

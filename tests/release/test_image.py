@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from release.bundle import download
 from release.lock import locked
 from tests.systemd.cache import memory_directory, root_file_system

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import COMMANDS
+from pinfold.commands.cli import COMMANDS
 from release.man_page import CHECKOUT, COMPLETIONS, PAGE, PLUGIN_PAGE, completion, page, plugin_page
 
 REMEDY = "run: .venv/bin/python -m release.man_page"
@@ -57,7 +57,7 @@ def test_bash_completes_partial_commands(words: tuple[str, ...], expected: str, 
     if bash is None:
         pytest.skip("needs bash")
     program = tmp_path / "pinfold"
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m agent "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m pinfold "$@"\n')
     program.chmod(0o755)
     script = (
         f"complete() {{ :; }}; compopt() {{ :; }}; . {CHECKOUT}/completion/pinfold.bash; "

@@ -11,7 +11,7 @@ import tarfile
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from release.bundle import run
 from release.lock import CHECKOUT
 from release.versions import UNRELEASED, find_mismatches
@@ -25,8 +25,8 @@ def tree(tmp_path):
     """A copy of the files that the quick targets read."""
     for name in ("charts", "debian", "examples/kubernetes", "release"):
         shutil.copytree(CHECKOUT / name, tmp_path / name)
-    (tmp_path / "agent").mkdir()
-    for name in ("Makefile", "CHANGELOG.md", "agent/__init__.py"):
+    (tmp_path / "agent/pinfold").mkdir(parents=True)
+    for name in ("Makefile", "CHANGELOG.md", "agent/pinfold/__init__.py"):
         shutil.copy(CHECKOUT / name, tmp_path / name)
     return tmp_path
 
@@ -47,7 +47,7 @@ def test_checkout_has_one_version():
 def test_release_stops_at_a_file_with_another_version(tree, name):
     (tree / name).write_text((tree / name).read_text().replace(__version__, "9.8.7"))
     done = make(tree, "release", "REGISTRY=localhost")
-    assert f"{name} has 9.8.7, but agent/__init__.py has {__version__}; " in done.stderr
+    assert f"{name} has 9.8.7, but agent/pinfold/__init__.py has {__version__}; " in done.stderr
     assert "check-version] Error" in done.stderr
     assert not (tree / "dist").exists()
 

@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from agent import __version__
-from agent.version import build_commit
+from pinfold import __version__
+from pinfold.support.version import build_commit
 from release.image_tags import files, retag
 
 
@@ -24,8 +24,8 @@ def test_source_checkout_reads_its_commit_from_git(tmp_path: Path) -> None:
         )
         return done.stdout.strip()
 
-    package = tmp_path / "agent"
-    package.mkdir()
+    package = tmp_path / "agent/pinfold"
+    package.mkdir(parents=True)
     (package / "module.py").write_text("first = 1\n")
     git("init", "--quiet")
     git("add", ".")
@@ -37,13 +37,13 @@ def test_source_checkout_reads_its_commit_from_git(tmp_path: Path) -> None:
 
 
 def test_commit_is_unknown_outside_builds_and_checkouts(tmp_path: Path) -> None:
-    package = tmp_path / "agent"
-    package.mkdir()
+    package = tmp_path / "agent/pinfold"
+    package.mkdir(parents=True)
     assert build_commit(package) == "unknown"
 
 
 def test_version_flag_prints_release_and_commit() -> None:
-    command = [sys.executable, "-m", "agent", "--version"]
+    command = [sys.executable, "-m", "pinfold", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout == f"pinfold {__version__} (commit {build_commit()})\n"
 

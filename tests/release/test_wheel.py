@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -24,5 +24,5 @@ def test_wheel_is_pure_python_even_with_pinfold_compiled_env_var(tmp_path: Path)
     (wheel,) = tmp_path.iterdir()
     assert wheel.name == f"pinfold-{__version__}-py3-none-any.whl"
     names = zipfile.ZipFile(wheel).namelist()
-    assert "agent/policy/cpumanager/assignment.py" in names
+    assert "pinfold/policies/cpumanager/assignment.py" in names
     assert not [name for name in names if name.endswith(".so")]

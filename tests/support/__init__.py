@@ -1,1 +1,0 @@
-"""Builders, fakes and helpers that the tests of several packages share."""

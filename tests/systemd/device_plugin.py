@@ -12,8 +12,8 @@ from pathlib import Path
 
 import grpc
 
-from agent.proto import deviceplugin_v1beta1_pb2 as api
-from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
+from pinfold.proto import deviceplugin_v1beta1_pb2 as api
+from pinfold.proto import deviceplugin_v1beta1_pb2_grpc as rpc
 
 DIRECTORY = Path("/var/lib/kubelet/device-plugins")
 

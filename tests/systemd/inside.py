@@ -22,7 +22,7 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Any
 
-from waiting import wait_until  # tests/support/waiting.py, copied next to this script
+from waiting import wait_until  # tests/harness/waiting.py, copied next to this script
 
 UNIT = "pinfold.service"
 PLUGIN_UNIT = "pinfold-device-plugin.service"
@@ -251,7 +251,7 @@ class Steps:
         ran = follow(self.sections, "2. Install the package")
         Path("/root/click.py").write_text("raise SystemExit('imported from PYTHONPATH')\n")
         isolated = run("kubectl-pinfold", "--help", env={**os.environ, "PYTHONPATH": "/root"})
-        modules = list(Path("/usr/lib/pinfold/site-packages/agent/commands").glob("*.py"))
+        modules = list(Path("/usr/lib/pinfold/site-packages/agent/pinfold/commands").glob("*.py"))
         uncompiled = [path.name for path in modules if not Path(cache_from_source(str(path))).exists()]
         return {"ran": ran, "plugin": isolated.stdout, "modules": len(modules), "uncompiled": uncompiled}
 

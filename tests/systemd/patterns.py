@@ -6,7 +6,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from agent.node.stop_guards import list_guards, remove_guards
+from pinfold.pins.stop_guards import list_guards, remove_guards
 from tests.systemd.evictions import host
 from tests.systemd.evictions.host import DAEMON, PINFOLD, UNITS, pinfold, run, systemctl, until
 
@@ -84,7 +84,7 @@ def upgraded():
     remove_guards(list_guards(UNITS))
     systemctl("daemon-reload")
     seen = {"guard before": systemctl("show", "-PRefuseManualStop", BOX).stdout}
-    seen["said"] = run("python3", "-m", "agent.installation.guards").stdout
+    seen["said"] = run("python3", "-m", "pinfold.tools.installation.guards").stdout
     systemctl("daemon-reload")
     return seen | use_patterns()
 

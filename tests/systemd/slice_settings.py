@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 import shutil
 
-from agent.commands.pin import pin_workload, unpin_workload
-from agent.errors import AgentError
-from agent.model.quantity import Quantity
+from pinfold.commands.pin import pin_workload, unpin_workload
+from pinfold.errors import AgentError
+from pinfold.model.quantity import Quantity
 from tests.systemd.evictions import host
 from tests.systemd.evictions.host import CLIENTS, DAEMON, UNITS, systemctl
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.config import describe_config_effects
-from agent.config.kubelet.distributions import DISTRIBUTIONS
-from agent.config.load import load
-from tests.support.agents import TWO_SOCKETS
+from pinfold.commands.config import describe_config_effects
+from pinfold.config.kubelet.distributions import DISTRIBUTIONS
+from pinfold.config.load import load
+from tests.harness.agents import TWO_SOCKETS
 from tests.systemd.cache import REPOSITORY
 
 # Without a checkout, use the copy that the wheel installed.

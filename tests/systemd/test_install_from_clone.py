@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from agent import __version__
-from tests.support.agents import PATIENCE_SECONDS
-from tests.support.waiting import wait_until
+from pinfold import __version__
+from tests.harness.agents import PATIENCE_SECONDS
+from tests.harness.waiting import wait_until
 from tests.systemd.cache import PYTHON, root_file_system
 from tests.systemd.clone import run_in_clone, shell
 from tests.systemd.container import run_in

@@ -56,5 +56,12 @@ def test_packaged_program_runs_on_each_python(package: Path, tmp_path: Path, ver
     settings.write_text(settings.read_text().replace("/usr/bin", str(programs)))
     interpreter.unlink()
     interpreter.symlink_to(programs / "python3")
-    run([str(interpreter), "-I", "-c", "import yaml._yaml, psutil, google._upb._message, agent.installation.package"])
+    run(
+        [
+            str(interpreter),
+            "-I",
+            "-c",
+            "import yaml._yaml, psutil, google._upb._message, pinfold.tools.installation.package",
+        ]
+    )
     run([str(interpreter), "-I", str(tmp_path / "usr/bin/pinfold"), "demo"])

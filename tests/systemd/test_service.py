@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from agent import __version__
+from pinfold import __version__
 from release.bundle import build_wheel
 from tests.release.earlier import extract_release
 from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system

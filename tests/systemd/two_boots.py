@@ -16,8 +16,8 @@ from tests.systemd import cache, container
 
 PROGRAM = """\
 import os, sys
-os.environ["PYTHONPATH"] = "/source:/packages"
-sys.path[:0] = ["/source", "/packages"]
+os.environ["PYTHONPATH"] = "/source:/source/agent:/packages"
+sys.path[:0] = ["/source", "/source/agent", "/packages"]
 from tests.systemd.evictions.host import run_steps
 from tests.systemd.{module} import BOOTS
 run_steps(BOOTS)

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from waiting import wait_until  # tests/support/waiting.py, copied next to this script
+from waiting import wait_until  # tests/harness/waiting.py, copied next to this script
 
-from agent.model.cpuset import CPUSet
-from agent.node.cgroups.systemd import SystemdBus, SystemdError
-from agent.policy.cgroups.settings import Settings
-from agent.policy.cgroups.systemd_units import container_scope, pod_slice, properties_of
+from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError
+from pinfold.enforcement.rules.systemd_units import container_scope, pod_slice, properties_of
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
 
 ROOT = PurePosixPath("pinfold.slice")
 UID = "3f2a1b2c-0000-4000-8000-00000000abcd"

@@ -18,10 +18,10 @@ from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.queues.fleet import objects
 from benchmarks.queues.fleet.objects import Fleet
-from tests.accountant.api_server import APIServer, token
-from tests.accountant.clusters import post, review, trusting
-from tests.support.certificates import make_ca, make_pair
-from tests.support.ports import reserve_port
+from tests.harness.certificates import make_ca, make_pair
+from tests.harness.ports import reserve_port
+from tests.parts.queues.accountant.api_server import APIServer, token
+from tests.parts.queues.accountant.clusters import post, review, trusting
 
 _TIMEOUT_SECONDS = 1800.0
 

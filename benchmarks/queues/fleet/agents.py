@@ -18,9 +18,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from agent.kube.access import AccessError, ConnectionSettings
-from agent.kube.client import HTTPClient
 from benchmarks.queues.fleet.objects import Fleet
+from pinfold.support.kube.access import AccessError, ConnectionSettings
+from pinfold.support.kube.client import HTTPClient
 
 BEAT_SECONDS = 20.0
 _THREADS = 32

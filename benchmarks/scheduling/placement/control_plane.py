@@ -18,14 +18,14 @@ from typing import Any
 
 import yaml
 
-from agent.commands.scheduler_extender import DEFAULT_PORT
-from agent.kube.access import AccessError, ConnectionSettings
-from agent.kube.client import HTTPClient
+from pinfold.commands.scheduler_extender import DEFAULT_PORT
+from pinfold.support.kube.access import AccessError, ConnectionSettings
+from pinfold.support.kube.client import HTTPClient
 from release.chart import EXAMPLES, render
 from tests.e2e import packages
-from tests.kube.servers import certificate
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.support.kube.servers import certificate
 
 STOCK, PINFOLD = "default-scheduler", "pinfold"
 PODS = "/api/v1/namespaces/default/pods"
@@ -80,7 +80,7 @@ class ControlPlane:
 
     def start_extender(self) -> None:
         """Start the extender, and wait until it has synced."""
-        command = (sys.executable, "-m", "agent", "scheduler-extender", f"--port={self.extender_port}")
+        command = (sys.executable, "-m", "pinfold", "scheduler-extender", f"--port={self.extender_port}")
         self._launch("extender", *command, KUBECONFIG=self._write_kubeconfig(PINFOLD))
         server = HTTPClient(ConnectionSettings(f"http://127.0.0.1:{self.extender_port}"))
         self._wait_for("extender", lambda: server.get("/readyz", limit=_LIMIT))

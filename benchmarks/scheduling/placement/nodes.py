@@ -11,28 +11,28 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from agent.fleet.publish import StatusBuilder
-from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
-from agent.formats.served.node_resource_topology import encode_node_resource_topology
-from agent.formats.workloads.node_pods import decode_node_pod
-from agent.kube.client import HTTPClient, StatusError
-from agent.kube.list_watch import ListLimits, ListWatch
-from agent.model.cpuset import CPUSet
-from agent.model.quantity import Quantity
-from agent.model.state import Epoch, State
-from agent.node.machine.topology import read_topology
-from agent.policy.allocation.scopes import admit
-from agent.policy.discovery import policy_machine
-from agent.policy.grants import fresh
-from agent.policy.managers import ManagerConfig, Managers, start
-from agent.policy.node_fit import NodeCapacity
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.runtime_status import AgentRuntimeStatus
-from agent.process.worker import RetryLoop
 from benchmarks.scheduling.placement.control_plane import APPLY, MERGE, PODS, TOPOLOGIES, ControlPlane
-from tests.support.waiting import wait_until
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.quantity import Quantity
+from pinfold.model.state import Epoch, State
+from pinfold.occupancy.annotations.publish import StatusBuilder
+from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
+from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
+from pinfold.occupancy.formats.node_resource_topology import encode_node_resource_topology
+from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.pods.formats.node_pods import decode_node_pod
+from pinfold.policies.allocation.scopes import admit
+from pinfold.policies.grants import fresh
+from pinfold.policies.managers import ManagerConfig, Managers, start
+from pinfold.policies.node_fit import NodeCapacity
+from pinfold.reconcile.decide import decide
+from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.support.kube.client import HTTPClient, StatusError
+from pinfold.support.kube.list_watch import ListLimits, ListWatch
+from pinfold.support.process.worker import RetryLoop
+from pinfold.topology.discovery import policy_machine
+from pinfold.topology.sysfs.reader import read_topology
+from tests.harness.waiting import wait_until
 
 MACHINE = Path(__file__).resolve().parents[3] / "fixtures/sysfs/two-socket-smt"
 _TERMINATION_SECONDS = 0.5

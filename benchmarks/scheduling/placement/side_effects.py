@@ -10,11 +10,11 @@ from copy import copy
 from functools import partial
 from typing import Any
 
-from agent.formats.workloads.node_pods import decode_node_pod
-from agent.policy.reconcile.observation import DesiredPod
 from benchmarks.scheduling.placement.control_plane import MERGE, PINFOLD, PODS, ControlPlane
 from benchmarks.scheduling.placement.nodes import NodeSettings, SimulatedNodes, pod_manifest, simulated_nodes
-from tests.support.waiting import wait_until
+from pinfold.pods.formats.node_pods import decode_node_pod
+from pinfold.reconcile.observation import DesiredPod
+from tests.harness.waiting import wait_until
 
 LOADS = (0.3, 0.5, 0.75)  # shares of the exclusive CPUs
 SIZES = (1, 2, 2, 4, 4, 4, 6, 8)

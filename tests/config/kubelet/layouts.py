@@ -6,7 +6,7 @@ import json
 import shutil
 from pathlib import Path
 
-from tests.node.machine.sysfs_tree import regular, write_tree
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 SETTINGS = {
     "cpuManagerPolicy": "static",

@@ -10,19 +10,19 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.commands import config as config_command
-from agent.commands.doctor import run_checks
-from agent.commands.handover import import_command
-from agent.commands.handover_export import export_command
-from agent.config.kubelet.locate import locate_kubelet
-from agent.config.load import ConfigError, load
-from agent.errors import BadInputError
-from agent.setup.kubelet.policy import detect_kubelet_policy
-from agent.setup.kubelet.settings import load_with_kubelet_defaults
+from pinfold.commands import config as config_command
+from pinfold.commands.doctor import run_checks
+from pinfold.commands.handover import import_command
+from pinfold.commands.handover_export import export_command
+from pinfold.config.kubelet.locate import locate_kubelet
+from pinfold.config.load import ConfigError, load
+from pinfold.config.setup.kubelet.policy import detect_kubelet_policy
+from pinfold.config.setup.kubelet.settings import load_with_kubelet_defaults
+from pinfold.errors import BadInputError
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
-from tests.kube.servers import served
-from tests.support.ports import reserve_port
+from tests.harness.ports import reserve_port
+from tests.support.kube.servers import served
 
 TAKEN_OVER = {key: value for key, value in SETTINGS.items() if key not in ("cpuCFSQuota", "maxPods")}
 TAKEN_OVER["featureGates"] = {**SETTINGS["featureGates"], "PodLevelResourceManagers": False}

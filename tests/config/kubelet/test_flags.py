@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.config.kubelet.flags import parse_kubelet_flags
+from pinfold.config.kubelet.flags import parse_kubelet_flags
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.load import load
-from agent.config.schema import Config
+from pinfold.config.load import load
+from pinfold.config.schema import Config
 
 KUBELET = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n"
 

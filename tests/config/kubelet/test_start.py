@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.kubelet.start import find_kubelet, find_running_kubelet
+from pinfold.config.kubelet.start import find_kubelet, find_running_kubelet
 
 
 @pytest.mark.parametrize(

@@ -10,28 +10,28 @@ from typing import NamedTuple
 
 import pytest
 
-from agent.commands.status import format_node_status
-from agent.daemon import run
-from agent.daemon.decide.desired import ChangePendingError
-from agent.daemon.inbox import ChangedInput
-from agent.daemon.observe.observer import PodSources
-from agent.errors import AgentError
-from agent.kube.sources.source import SourceView
-from agent.model.cpuset import CPUSet
-from agent.model.state import ResizeState
-from agent.node.state.kubelet_files import KubeletFiles
-from agent.node.state.mode import Mode
-from agent.node.state.store import NAME
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cgroups.settings import Settings
-from agent.policy.occupancy import NodeIdentity
-from agent.policy.reconcile.observation import DesiredPod
-from agent.serve.node_service import OccupancyFeed
+from pinfold.checkpoints.kubelet_copies import KubeletFiles
+from pinfold.checkpoints.mode import Mode
+from pinfold.checkpoints.store import NAME
+from pinfold.commands.status import format_node_status
+from pinfold.daemon.decide.desired import ChangePendingError
+from pinfold.daemon.inbox import ChangedInput
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.errors import AgentError
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import ResizeState
+from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.pods.sources.source import SourceView
+from pinfold.reconcile.observation import DesiredPod
+from pinfold.startup import run
+from pinfold.status.node_service import OccupancyFeed
 from tests.daemon.simulation import FAULTS, GIB, Simulation
-from tests.policy.nodes import pod
-from tests.support.faults import crash_once
-from tests.support.hotplug_events import FakeEvents
-from tests.support.waiting import wait_until
+from tests.harness.faults import crash_once
+from tests.harness.hotplug_events import FakeEvents
+from tests.harness.waiting import wait_until
+from tests.policies.nodes import pod
 
 
 def failing_checks(node: Simulation) -> list[str]:
@@ -104,7 +104,7 @@ def test_cached_state_matches_state_file_after_failed_write(node, name, fault):
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", ["admit", "sighup", "hotplug", "pause"])
 def test_failed_state_write_is_retried_automatically(node, name, monkeypatch):
-    monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("pinfold.daemon.loop._RETRY_SECONDS", 0.0)
     node.sighup(sources={"manifests": {"path": str(node.folder / "manifests"), "periodSeconds": 3600.0}})
     operation, node.disk.fault = OPERATIONS[name], "full"
     with pytest.raises(operation.raises) if operation.raises else nullcontext():

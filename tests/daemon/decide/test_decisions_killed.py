@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.decide.state import NodeRules, StateManager
-from agent.model.cpuset import CPUSet, union
-from agent.model.pod import Pod
-from agent.model.state import State
-from agent.node.state.store import StateWriteError
-from agent.policy.reconcile.adoption import EffectiveCpuset, Running
-from tests.policy.nodes import machine, managers, pod
-from tests.support.faults import StruckOps, fail_at, in_child, kill_at, nothing
-from tests.support.state_managers import T8, content, reconcile, rules, started, stored
-from tests.support.states import EPOCH
+from pinfold.checkpoints.store import StateWriteError
+from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.model.cpuset import CPUSet, union
+from pinfold.model.pod import Pod
+from pinfold.model.state import State
+from pinfold.reconcile.adoption import EffectiveCpuset, Running
+from tests.harness.faults import StruckOps, fail_at, in_child, kill_at, nothing
+from tests.harness.state_managers import T8, content, reconcile, rules, started, stored
+from tests.harness.states import EPOCH
+from tests.policies.nodes import machine, managers, pod
 
 pytestmark = pytest.mark.long(light=True)
 
@@ -139,7 +139,7 @@ def test_state_is_rolled_back_after_any_file_operation_error(tmp_path: Path, cas
     after = normalize_state(stored(tmp_path / "undisturbed"))
     origin = set_up(tmp_path / "origin", case)
     refused = 0
-    # errors of reading: tests/node/state/test_store.py
+    # errors of reading: tests/checkpoints/test_store.py
     for place in range(count_startup_file_operations(case, origin, tmp_path / "load"), counting.count):
         directory = shutil.copytree(origin, tmp_path / str(place))
         struck = StruckOps(fail_at(place, ERRORS[(place + turn) % len(ERRORS)]))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents import Agent, pod_text, running
+from tests.harness.agents import Agent, pod_text, running
 
 pytestmark = pytest.mark.real
 

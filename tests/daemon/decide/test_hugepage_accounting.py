@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.schema import Config
-from agent.daemon.decide.rules import ConfiguredRules
-from agent.daemon.decide.state import Snapshot
-from agent.model.cpuset import CPUSet
-from agent.model.state import EMPTY_STATE
-from agent.node.cgroups.hugetlb import are_hugepages_charged_as_memory
-from agent.node.state.mode import Mode
-from tests.support.agents import TWO_SOCKETS
+from pinfold.checkpoints.mode import Mode
+from pinfold.config.schema import Config
+from pinfold.daemon.decide.rules import ConfiguredRules
+from pinfold.daemon.decide.state import Snapshot
+from pinfold.enforcement.cgroups.hugetlb import are_hugepages_charged_as_memory
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import EMPTY_STATE
+from tests.harness.agents import TWO_SOCKETS
 
 PLAIN = "32 24 0:27 / /sys/fs/cgroup rw,nosuid,relatime shared:8 - cgroup2 cgroup2 rw,nsdelegate,memory_recursiveprot"
 CHARGED = f"{PLAIN},memory_hugetlb_accounting"

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.decide.state import StateManager
-from agent.model.cpuset import CPUSet
-from agent.model.pod import Container, ContainerKind, Pod
-from agent.model.state import PodPhase, State
-from agent.policy.cgroups.intents import CgroupOptions as CgroupRules
-from agent.policy.cgroups.intents import intent
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.podresources import Shape
-from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
-from tests.policy.nodes import GIB, machine, managers, pod
-from tests.support.podresources import podresources_view
-from tests.support.state_managers import reconcile, rules, started, stored
+from pinfold.daemon.decide.state import StateManager
+from pinfold.enforcement.rules.intents import CgroupOptions as CgroupRules
+from pinfold.enforcement.rules.intents import intent
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Container, ContainerKind, Pod
+from pinfold.model.state import PodPhase, State
+from pinfold.podresources.view import Shape
+from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation
+from tests.harness.podresources import podresources_view
+from tests.harness.state_managers import reconcile, rules, started, stored
+from tests.policies.nodes import GIB, machine, managers, pod
 
 A, B = pod("a"), pod("b", cpu="3")
 

@@ -5,10 +5,10 @@ import random
 
 import pytest
 
-from agent.commands.status import format_node_status
-from agent.formats.workloads.manifests import decode_manifests
-from agent.node.doctor import check_agent_problems, check_pods
-from tests.daemon.queued_host import QueuedHost, queue
+from pinfold.commands.status import format_node_status
+from pinfold.pods.formats.manifests import decode_manifests
+from pinfold.tools.doctor.node import check_agent_problems, check_pods
+from tests.parts.teams.queued_host import QueuedHost, queue
 
 PREFERENCES = "pinfold.dev/cpu-preferences"
 SPELLINGS = (None, {}, {"tier": "gold"}, {"tier": None}, {"tier": "", "team": None, "app": "db"})

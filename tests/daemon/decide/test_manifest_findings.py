@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-import agent
-from agent.kube.sources import manifests
+import pinfold
+from pinfold.pods.sources import manifests
 from tests.daemon.simulation import Simulation
 from tests.docs.pages import PAGES, ROOT
-from tests.support.agents import TWO_SOCKETS, pod_text
-from tests.support.shared import SHARED
+from tests.harness.agents import TWO_SOCKETS, pod_text
+from tests.harness.shared import SHARED
 
 # the marks on which alerts are based
 ALERTING_MARKS = ("unplaced", "degraded", "misaligned", "startedUnpinned", "notApplied")
@@ -64,7 +64,9 @@ def assert_raises_nothing(node, pod):
 def test_no_example_of_the_manual_raises_a_problem_or_an_alert(node):
     files = ("examples/pod-level/pods.yaml", "examples/kubernetes/pinned-pod.yaml")
     pods = list(
-        find_pods([*PAGES, *(ROOT / name for name in files), Path(agent.__file__).parent / "examples/pods.yaml"])
+        find_pods(
+            [*PAGES, *(ROOT / name for name in files), Path(pinfold.__file__).parent / "tools/examples/pods.yaml"]
+        )
     )
     assert len(pods) >= 10
     for pod in pods:

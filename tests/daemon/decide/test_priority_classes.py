@@ -2,9 +2,9 @@
 
 import pytest
 
-from agent.formats.queues.queue_objects import QueueObjects
-from agent.model.queue import PriorityClass
-from tests.daemon.queued_host import LABEL, QueuedHost, queue
+from pinfold.model.queue import PriorityClass
+from pinfold.parts.queues.formats.queue_objects import QueueObjects
+from tests.parts.teams.queued_host import LABEL, QueuedHost, queue
 
 HIGH = PriorityClass("high", 1000)
 

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.kube.sources.source import SourceView
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.policy.reconcile.completeness import SETTLE_SECONDS
-from agent.policy.reconcile.observation import DesiredPod
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+from pinfold.pods.sources.source import SourceView
+from pinfold.reconcile.completeness import SETTLE_SECONDS
+from pinfold.reconcile.observation import DesiredPod
 from tests.daemon.simulation import Simulation
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.policy.nodes import pod
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.policies.nodes import pod
 
 
 def api_server_pod(uid, cpu, day):

@@ -7,9 +7,9 @@ import re
 import urllib.request
 from pathlib import Path
 
-from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from tests.harness.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
 
 
 def logged_rejection_reasons(agent: Agent) -> list[str]:

@@ -7,13 +7,13 @@ import time
 
 import pytest
 
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.policy.cgroups.names import ContainerCgroup
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.pins.exec_cgroups import ExecCgroups
 from tests.daemon.simulation import Simulation
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 
 PIDS = {"init": 100, "app": 101}
 

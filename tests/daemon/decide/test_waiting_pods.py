@@ -8,16 +8,16 @@ from dataclasses import replace
 
 import pytest
 
-from agent.accountant.queries import QueueQueries
-from agent.formats.queues.queue_objects import QueueObjects
-from agent.model.eviction import StopEffect
-from agent.model.pod import CPU_PREFERENCES
-from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, ResourceQuantities
-from agent.model.state import PodPhase
-from agent.queues.host.gate import HostQueues
-from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.agents import TWO_SOCKETS
+from pinfold.model.eviction import StopEffect
+from pinfold.model.pod import CPU_PREFERENCES
+from pinfold.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, ResourceQuantities
+from pinfold.model.state import PodPhase
+from pinfold.parts.queues.accountant.queries import QueueQueries
+from pinfold.parts.queues.formats.queue_objects import QueueObjects
+from pinfold.parts.queues.host.gate import HostQueues
+from tests.harness.agents import TWO_SOCKETS
+from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 MARKED = "preemptible"
 TEAMS = queue("prod", 4, priority=200), queue("research", 3)

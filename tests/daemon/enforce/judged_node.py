@@ -10,26 +10,26 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.config.schema import Config
-from agent.daemon.decide.target import compute_cgroup_intents
-from agent.daemon.leaving import CgroupAccess, withdraw_pod_annotations
-from agent.daemon.memory_holds import HOLD_SECONDS, REPEAT_SECONDS
-from agent.daemon.publish import events
-from agent.daemon.publish.report import Reporter
-from agent.fleet.pinned_size import find_obstacle
-from agent.fleet.publish import StatusBuilder
-from agent.migration.exporting import reset_cgroups_for_kubelet
-from agent.migration.unpin import unpin_cgroups
-from agent.model.cpuset import CPUSet
-from agent.model.occupancy import STATUS_ANNOTATION
-from agent.model.pod import QOSClass
-from agent.node.state.mode import Mode
-from agent.policy.cgroups.names import ContainerCgroup, Driver, PodCgroup
-from agent.policy.cgroups.resize_writes import REPORT_SECONDS
-from agent.policy.cgroups.settings import NO_LIMIT
-from agent.policy.occupancy import NodeIdentity
-from agent.serve.series import Counters
-from agent.setup.kubelet.settings import discover_kubelet
+from pinfold.checkpoints.mode import Mode
+from pinfold.config.schema import Config
+from pinfold.config.setup.kubelet.settings import discover_kubelet
+from pinfold.daemon.enforce.memory_holds import HOLD_SECONDS, REPEAT_SECONDS
+from pinfold.daemon.leaving import CgroupAccess, withdraw_pod_annotations
+from pinfold.daemon.publish import events
+from pinfold.daemon.publish.report import Reporter
+from pinfold.enforcement.rules.resize_writes import REPORT_SECONDS
+from pinfold.enforcement.target import compute_cgroup_intents
+from pinfold.model.cgroup_names import ContainerCgroup, Driver, PodCgroup
+from pinfold.model.cgroup_settings import NO_LIMIT
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.model.pod import QOSClass
+from pinfold.occupancy.annotations.publish import StatusBuilder
+from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.status.series import Counters
+from pinfold.tools.installation.unpin import unpin_cgroups
+from pinfold.tools.kubectl.rules.pinned_size import find_obstacle
+from pinfold.tools.migration.exporting import reset_cgroups_for_kubelet
 from tests.daemon.enforce.remembering_node import (
     ALL_CPUS,
     ALL_NODES,
@@ -43,10 +43,10 @@ from tests.daemon.enforce.remembering_node import (
 from tests.daemon.enforce.stepped_agent import SteppedAgent
 from tests.daemon.simulation import Disk
 from tests.daemon.systemd_node import KERNELS
-from tests.fleet.recipe import is_pinned
-from tests.kube.servers import served
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.state_managers import stored
+from tests.harness.state_managers import stored
+from tests.parts.scheduler.rules.recipe import is_pinned
+from tests.support.kube.servers import served
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 GUARANTEED = QOSClass.GUARANTEED
 NODE_MIB = 2048  # the memory of each NUMA node

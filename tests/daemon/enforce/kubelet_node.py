@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from agent.model.pod import QOSClass
-from agent.node.cgroups.hierarchy import Hierarchy
-from agent.policy.cgroups.names import Driver
-from tests.kube.servers import Answer, Asked, RunningHTTPServer, pod, pod_list, served
-from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
-from tests.support.agents import Agent, affinity, running
-from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
-from tests.support.runtime_names import Runtime, container_leaf
-from tests.support.waiting import wait_until
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.pod import QOSClass
+from tests.enforcement.cgroups.cgroup_parent import join, need_cpus, real_parent
+from tests.harness.agents import Agent, affinity, running
+from tests.harness.cgroup_paths import pod_cgroup, qos_cgroup
+from tests.harness.runtime_names import Runtime, container_leaf
+from tests.harness.waiting import wait_until
+from tests.support.kube.servers import Answer, Asked, RunningHTTPServer, pod, pod_list, served
 
 
 @dataclass

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.policy.nodes import machine, managers
-from tests.support.pinned_memory import GIB
+from tests.harness.pinned_memory import GIB
+from tests.policies.nodes import machine, managers
 
 MACHINE = machine({0: "0-3", 1: "4-7"}, {node: {"memory": 8 * GIB} for node in (0, 1)})
 STATIC = managers(MACHINE, memory_policy="Static", topology_policy="single-numa-node")

@@ -16,25 +16,25 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path, PurePosixPath
 
-from agent.daemon.enforce.gate import StartGate
-from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.cpuset import CPUSet
-from agent.model.occupancy import STATUS_ANNOTATION
-from agent.model.pod import QOSClass
-from agent.node.cgroups.drop_ins import TRANSIENT_UNITS
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.cgroups.systemd import NoSuchUnitError, SystemdBus
-from agent.policy.cgroups.names import Driver, KubepodsCgroup
-from agent.policy.cgroups.settings import NO_LIMIT, Settings
-from agent.proto import cri_runtime_v1_pb2 as cri
-from tests.kube import servers
-from tests.migration.left_node import STARTED, Containerd
-from tests.node.cgroups.sandbox_runtime import sandbox_runtime
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.node.cgroups.scripted_manager import nothing
-from tests.support.files import write_file
-from tests.support.runtime_names import Runtime, container_leaf
+from pinfold.daemon.gate.plugin import StartGate
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+from pinfold.enforcement.cgroups.systemd.client import NoSuchUnitError, SystemdBus
+from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
+from pinfold.enforcement.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer
+from pinfold.model.cgroup_names import Driver, KubepodsCgroup
+from pinfold.model.cgroup_settings import NO_LIMIT, Settings
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.model.pod import QOSClass
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.proto import cri_runtime_v1_pb2 as cri
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.enforcement.cgroups.scripted_manager import nothing
+from tests.enforcement.runtime.sandbox_runtime import sandbox_runtime
+from tests.harness.files import write_file
+from tests.harness.runtime_names import Runtime, container_leaf
+from tests.support.kube import servers
+from tests.tools.migration.left_node import STARTED, Containerd
 
 ALL_CPUS, ALL_NODES = CPUSet.parse("0-15"), CPUSet.parse("0-1")
 CPUS, MEMS, QUOTA = "AllowedCPUs", "AllowedMemoryNodes", "CPUQuota"

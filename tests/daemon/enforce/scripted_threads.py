@@ -6,9 +6,9 @@ import errno
 import os
 from pathlib import Path
 
-from agent.model.cpuset import CPUSet
-from agent.node.host.threads import Scheduler
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from pinfold.enforcement.cgroups.threads import Scheduler
+from pinfold.model.cpuset import CPUSet
+from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 
 
 class ScriptedThreads:

@@ -15,27 +15,29 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.config.schema import Config
-from agent.daemon import loop
-from agent.daemon.connections import LoopInputs, LoopOutputs
-from agent.daemon.decide.rules import ConfiguredRules
-from agent.daemon.enforce import backends, nri_connection, start_waits
-from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
-from agent.daemon.inbox import ControlRequest, Inbox
-from agent.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
-from agent.daemon.memory_holds import build_memory_holder
-from agent.daemon.observe.observer import PodSources
-from agent.daemon.publish.publisher import Publisher
-from agent.daemon.run import build_start_gate
-from agent.formats.protocols.nri import NRIError, Runtime
-from agent.process.bounded_calls import BoundedCalls
-from agent.serve.health import HealthChecks
-from agent.serve.node_view import NodeSnapshots
-from agent.serve.series import Counters
-from agent.setup.kubelet.settings import discover_kubelet
+from pinfold.config.schema import Config
+from pinfold.config.setup.kubelet.settings import discover_kubelet
+from pinfold.daemon import loop
+from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.daemon.decide.rules import ConfiguredRules
+from pinfold.daemon.enforce import backends
+from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator
+from pinfold.daemon.enforce.memory_holds import build_memory_holder
+from pinfold.daemon.gate import nri_connection
+from pinfold.daemon.gate import waits as start_waits
+from pinfold.daemon.inbox import ControlRequest, Inbox
+from pinfold.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.daemon.publish.publisher import Publisher
+from pinfold.enforcement.formats.nri import NRIError, Runtime
+from pinfold.startup.run import build_start_gate
+from pinfold.status.node_view import NodeSnapshots
+from pinfold.status.series import Counters
+from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.servers.health import HealthChecks
 from tests.daemon.enforce.remembering_node import DirectBus, RememberingNode
 from tests.daemon.simulation import Disk
-from tests.support.state_managers import started
+from tests.harness.state_managers import started
 
 
 class Killed(BaseException):

@@ -10,15 +10,15 @@ import sys
 
 import pytest
 
-from agent.commands.release import format_release_result
-from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver
-from agent.policy.cgroups.settings import Settings
+from pinfold.commands.release import format_release_result
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import QOSClass
 from tests.daemon.enforce.kubelet_node import KubeletNode, beside  # noqa: F401
-from tests.support.agents import affinity
-from tests.support.cgroup_paths import pod_cgroup, qos_cgroup
-from tests.support.waiting import wait_until
+from tests.harness.agents import affinity
+from tests.harness.cgroup_paths import pod_cgroup, qos_cgroup
+from tests.harness.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -108,7 +108,7 @@ def test_release_command_unpins_pods_until_resume_command(beside: KubeletNode) -
 
 
 def pinfold(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "agent", *arguments]
+    command = [sys.executable, "-m", "pinfold", *arguments]
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 

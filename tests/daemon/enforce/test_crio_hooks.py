@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.pods.foreign_annotations import describe_ignored_annotations
-from agent.proto import nri_v1alpha1_pb2 as nri
-from tests.policy.nodes import pod
-from tests.support.start_gate import ID, gated, request
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.policies.pods.foreign_annotations import describe_ignored_annotations
+from pinfold.proto import nri_v1alpha1_pb2 as nri
+from tests.harness.start_gate import ID, gated, request
+from tests.policies.nodes import pod
 
 SHARING = replace(pod("dpdk", cpu="1"), annotations={"cpu-shared.crio.io/app": "enable"})
 

@@ -10,20 +10,20 @@ from pathlib import PurePosixPath
 import click
 import pytest
 
-from agent.commands.pin_result import describe_other_services
-from agent.commands.status import format_node_status
-from agent.daemon.enforce import host_isolation
-from agent.daemon.enforce.host_isolation import HostIsolation, runs_in_installed_unit
-from agent.model.cpuset import CPUSet, union
-from agent.model.state import PodPhase
-from agent.node.state.host_record import NAME
-from agent.policy.host_isolation import workload_cgroups
-from agent.policy.host_units.isolated_pins import IsolatedPods, select_isolated_cpus
-from agent.policy.pods.host_workloads import UNIT_ANNOTATION, pod_name, workload_slice_path
+from pinfold.commands.pin_result import describe_other_services
+from pinfold.commands.status import format_node_status
+from pinfold.daemon.enforce import host_isolation
+from pinfold.daemon.enforce.host_isolation import HostIsolation, runs_in_installed_unit
+from pinfold.isolation.host_record import NAME
+from pinfold.isolation.rules.cpus import workload_cgroups
+from pinfold.isolation.rules.isolated_pins import IsolatedPods, select_isolated_cpus
+from pinfold.model.cpuset import CPUSet, union
+from pinfold.model.state import PodPhase
+from pinfold.policies.pods.host_workloads import UNIT_ANNOTATION, pod_name, workload_slice_path
 from tests.daemon.simulation import Simulation
-from tests.node.host.scripted_host import ScriptedHost
-from tests.support.files import dump_yaml
-from tests.support.waiting import wait_until
+from tests.harness.files import dump_yaml
+from tests.harness.waiting import wait_until
+from tests.isolation.scripted_host import ScriptedHost
 
 ALL = CPUSet.parse("0-7")
 SLICE_OF = partial(workload_slice_path, PurePosixPath("pinfold.slice"))

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.settings import Settings
-from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
-from tests.support.enforcing_agent import ROOT, agent
-from tests.support.forked import run_pinfold
-from tests.support.waiting import wait_until
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
+from tests.enforcement.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.harness.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
+from tests.harness.enforcing_agent import ROOT, agent
+from tests.harness.forked import run_pinfold
+from tests.harness.waiting import wait_until
 
 __all__ = ["agent"]  # a fixture
 
@@ -97,7 +97,7 @@ def test_exec_runs_on_allocated_cpus_and_returns_exit_code(agent: Agent) -> None
     command = [
         sys.executable,
         "-m",
-        "agent",
+        "pinfold",
         "exec",
         "--socket",
         str(agent.directory / "control.sock"),
@@ -167,7 +167,7 @@ def test_exec_needs_a_container_name_only_if_there_are_several(agent: Agent) -> 
     agent.manifest("one", pod_text("one"))
     agent.manifest("two", yaml.safe_dump(two))
     agent.until(lambda status: len(status["pods"]) == 2)
-    command = [sys.executable, "-m", "agent", "exec", f"--socket={agent.directory / 'control.sock'}"]
+    command = [sys.executable, "-m", "pinfold", "exec", f"--socket={agent.directory / 'control.sock'}"]
     assert subprocess.check_output([*command, "one", "--", "echo", "ran"]) == b"ran\n"
     ambiguous = subprocess.run([*command, "two", "--", "true"], capture_output=True, text=True, check=False)
     assert "has several containers" in ambiguous.stderr

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.daemon.publish.report import Reporter
-from agent.fleet.publish import StatusBuilder
-from agent.migration.running_node import list_running_pods
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.occupancy import NodeIdentity
-from agent.policy.reconcile.events import PodEvents
-from agent.serve.node_service import _build_pod_messages
-from agent.serve.series import Counters
+from pinfold.daemon.publish.report import Reporter
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.occupancy.annotations.publish import StatusBuilder
+from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.reconcile.events import PodEvents
+from pinfold.status.node_service import _build_pod_messages
+from pinfold.status.series import Counters
+from pinfold.tools.migration.running_node import list_running_pods
 from tests.daemon.enforce.memory_node import POD_SCOPE, STATIC, mems, run, size
 from tests.daemon.scripted_node import Node, iterate
 

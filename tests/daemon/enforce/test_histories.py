@@ -12,10 +12,10 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
-from agent.policy.cgroups.names import Driver
-from agent.policy.cgroups.settings import NO_LIMIT
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.cgroup_settings import NO_LIMIT
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import QOSClass
 from tests.daemon.enforce.judged_node import GUARANTEED, NODE_MIB, STATIC_MEMORY, JudgedNode, configure, machine  # noqa: F401
 from tests.daemon.enforce.remembering_node import BLOCKED, POD, REJECTED, Size, remembering_node
 from tests.daemon.enforce.stepped_agent import Killed

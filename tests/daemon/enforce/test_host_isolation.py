@@ -15,30 +15,30 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from agent.commands import checkpoint, doctor, explain, release
-from agent.commands.status import format_node_status
-from agent.config.load import load
-from agent.config.schema import Config
-from agent.daemon.enforce import host_isolation
-from agent.daemon.enforce.gate import StartGate
-from agent.daemon.enforce.host_isolation import HostIsolation
-from agent.daemon.enforce.specs import GateOptions
-from agent.daemon.observe import confined_units
-from agent.daemon.observe.confined_units import ConfinedUnits
-from agent.daemon.preflight import setting_warnings
-from agent.daemon.queries import ControlQueries
-from agent.formats.protocols.nri import ContainerEvent, Event, NRIContainer
-from agent.model.pod import QOSClass
-from agent.node.host.isolator import Isolator
-from agent.node.state.host_record import NAME
-from agent.policy.host_isolation import workload_cgroups
-from agent.process.bounded_calls import BoundedCalls
-from agent.serve.series import Counters
+from pinfold.commands import checkpoint, doctor, explain, release
+from pinfold.commands.status import format_node_status
+from pinfold.config.load import load
+from pinfold.config.schema import Config
+from pinfold.daemon.enforce import host_isolation
+from pinfold.daemon.enforce.host_isolation import HostIsolation
+from pinfold.daemon.gate.plugin import StartGate
+from pinfold.daemon.gate.specs import GateOptions
+from pinfold.daemon.pins import confined_units
+from pinfold.daemon.pins.confined_units import ConfinedUnits
+from pinfold.daemon.requests.queries import ControlQueries
+from pinfold.enforcement.formats.nri import ContainerEvent, Event, NRIContainer
+from pinfold.isolation.host_record import NAME
+from pinfold.isolation.isolator import Isolator
+from pinfold.isolation.rules.cpus import workload_cgroups
+from pinfold.model.pod import QOSClass
+from pinfold.startup.preflight import setting_warnings
+from pinfold.status.series import Counters
+from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.simulation import Simulation
-from tests.node.host.scripted_host import ScriptedHost
-from tests.support.faults import nothing
-from tests.support.start_gate import loop_access
-from tests.support.waiting import wait_until
+from tests.harness.faults import nothing
+from tests.harness.start_gate import loop_access
+from tests.harness.waiting import wait_until
+from tests.isolation.scripted_host import ScriptedHost
 
 WITHOUT_1 = "0,2-7"
 

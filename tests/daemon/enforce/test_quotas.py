@@ -8,17 +8,17 @@ from dataclasses import replace
 import click
 import pytest
 
-from agent.commands.status import format_node_status
-from agent.daemon.observe.shared_limits import SharedLimitMeter
-from agent.formats.stored.redaction import Redaction
-from agent.formats.workloads.node_pods import decode_node_pod
-from agent.formats.workloads.pod_messages import decode_pod_message
-from agent.policy.cgroups.settings import Settings
-from agent.policy.pods.cpu_limits import has_claimed_cpu
-from agent.proto import core_v1_pb2
+from pinfold.commands.status import format_node_status
+from pinfold.daemon.observe.shared_limits import SharedLimitMeter
+from pinfold.model.cgroup_settings import Settings
+from pinfold.pods.formats.node_pods import decode_node_pod
+from pinfold.pods.formats.pod_messages import decode_pod_message
+from pinfold.policies.pods.cpu_limits import has_claimed_cpu
+from pinfold.proto import core_v1_pb2
+from pinfold.tools.doctor.redaction import Redaction
 from tests.daemon.scripted_node import Node
-from tests.policy.nodes import managers
-from tests.support.state_managers import T8
+from tests.harness.state_managers import T8
+from tests.policies.nodes import managers
 
 SHARED = "0,3-7"
 CLAIMS = "nodeAllocatableResourceClaimStatuses"

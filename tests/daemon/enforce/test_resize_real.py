@@ -14,29 +14,29 @@ from pathlib import Path, PurePosixPath
 import pytest
 import yaml
 
-from agent.daemon.decide.state import NodeRules, StateManager
-from agent.daemon.decide.target import EnforcementTarget
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.model.cpuset import CPUSet
-from agent.model.pod import Pod
-from agent.model.state import State
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.machine.topology import read_topology
-from agent.node.state.store import StateStore
-from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.discovery import policy_machine
-from agent.policy.grants import fresh
-from agent.policy.managers import ManagerConfig, Managers, policy_in_force, start
-from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
-from tests.policy.resizing import capacity, sizes
-from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text
-from tests.support.enforcing_agent import ROOT, agent
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
-from tests.support.states import EPOCH
-from tests.support.waiting import wait_until
+from pinfold.checkpoints.store import StateStore
+from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
+from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+from pinfold.enforcement.target import EnforcementTarget
+from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Pod
+from pinfold.model.state import State
+from pinfold.pins.exec_cgroups import ExecCgroups
+from pinfold.policies.grants import fresh
+from pinfold.policies.managers import ManagerConfig, Managers, policy_in_force, start
+from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation
+from pinfold.topology.discovery import policy_machine
+from pinfold.topology.sysfs.reader import read_topology
+from tests.harness.agents import PATIENCE_SECONDS, Agent, affinity, pod_text
+from tests.harness.enforcing_agent import ROOT, agent
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
+from tests.harness.states import EPOCH
+from tests.harness.waiting import wait_until
+from tests.reconcile.resizing import capacity, sizes
 
 __all__ = ["agent"]
 pytestmark = pytest.mark.real

@@ -8,18 +8,18 @@ from copy import deepcopy
 
 import pytest
 
-from agent.config.schema import EnforcementSection
-from agent.daemon.enforce.sandboxes import start_sandbox_updater
-from agent.formats.protocols.nri import Event
-from agent.model.cpuset import CPUSet
-from agent.proto import cri_runtime_v1_pb2 as cri
-from agent.proto import nri_v1alpha1_pb2 as nri
+from pinfold.config.schema import EnforcementSection
+from pinfold.daemon.enforce.sandboxes import start_sandbox_updater
+from pinfold.enforcement.formats.nri import Event
+from pinfold.model.cpuset import CPUSet
+from pinfold.proto import cri_runtime_v1_pb2 as cri
+from pinfold.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.scripted_node import Node
-from tests.node.cgroups.sandbox_runtime import sandbox_runtime
-from tests.policy.nodes import machine, managers, pod
-from tests.support.start_gate import gated, request
-from tests.support.state_managers import rules
-from tests.support.waiting import wait_until
+from tests.enforcement.runtime.sandbox_runtime import sandbox_runtime
+from tests.harness.start_gate import gated, request
+from tests.harness.state_managers import rules
+from tests.harness.waiting import wait_until
+from tests.policies.nodes import machine, managers, pod
 
 KATA = {"sandboxed_handlers": ["kata*"], "updates_sandboxes": True}
 

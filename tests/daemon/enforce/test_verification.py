@@ -9,18 +9,18 @@ from pathlib import PurePosixPath
 import click
 import pytest
 
-from agent.commands.status import format_node_status
-from agent.daemon.enforce.backends import build_no_op_enforcement
-from agent.display.page.status_page import PageContent, render_body
-from agent.formats.served.node_messages import node_message, pod_message
-from agent.formats.stored.redaction import Redaction
-from agent.node.doctor import Severity, check_container_enforcement
-from agent.policy.cgroups.names import Driver, KubepodsCgroup
-from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus
-from agent.policy.feature_gates import FeatureGates
-from agent.policy.managers import ManagerConfig, start
+from pinfold.commands.status import format_node_status
+from pinfold.daemon.enforce.backends import build_no_op_enforcement
+from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus
+from pinfold.model.cgroup_names import Driver, KubepodsCgroup
+from pinfold.policies.feature_gates import FeatureGates
+from pinfold.policies.managers import ManagerConfig, start
+from pinfold.status.display.page.status_page import PageContent, render_body
+from pinfold.status.formats.node_messages import node_message, pod_message
+from pinfold.tools.doctor.node import Severity, check_container_enforcement
+from pinfold.tools.doctor.redaction import Redaction
 from tests.daemon.scripted_node import Node
-from tests.support.state_managers import rules
+from tests.harness.state_managers import rules
 
 SHARED = "0,3-7"  # beside a container with the exclusive CPUs 1-2
 

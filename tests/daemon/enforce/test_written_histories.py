@@ -8,7 +8,7 @@ from itertools import groupby
 
 import pytest
 
-from agent.policy.cgroups.settings import NO_LIMIT
+from pinfold.model.cgroup_settings import NO_LIMIT
 from tests.daemon.enforce.judged_node import NODE_MIB, STATIC_MEMORY, machine, start_node  # noqa: F401
 from tests.daemon.enforce.remembering_node import ALL_CPUS, ALL_NODES, REJECTED, Size
 from tests.daemon.systemd_node import KERNELS

@@ -12,22 +12,22 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.cli import cli
-from agent.client import connect, watch
-from agent.daemon.observe.devices import DeviceWatch
-from agent.kube.sources.listed_pods import PodCache
-from agent.policy.reconcile.observation import Observation
-from agent.proto import podresources_v1_pb2 as v1
-from agent.serve.podresources_upstream import extract_devices
+from pinfold.client import connect, watch
+from pinfold.commands.cli import cli
+from pinfold.daemon.observe.devices import DeviceWatch
+from pinfold.podresources.upstream import extract_devices
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.proto import podresources_v1_pb2 as v1
+from pinfold.reconcile.observation import Observation
 from tests.docs.pages import ROOT, fenced
-from tests.kube.servers import pod as listed
-from tests.kube.servers import served
-from tests.serve.kubelets import Kubelet, device, holding, recorded, serving
-from tests.support.agents import running
-from tests.support.device_node import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
-from tests.support.ports import reserve_port
-from tests.support.state_managers import started
-from tests.support.waiting import wait_until
+from tests.harness.agents import running
+from tests.harness.device_node import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
+from tests.harness.ports import reserve_port
+from tests.harness.state_managers import started
+from tests.harness.waiting import wait_until
+from tests.podresources.kubelets import Kubelet, device, holding, recorded, serving
+from tests.support.kube.servers import pod as listed
+from tests.support.kube.servers import served
 from tests.systemd.document import matches
 
 

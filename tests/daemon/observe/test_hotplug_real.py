@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from agent.node.machine.hotplug import HotplugError, KernelEventSource
-from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
-from tests.support.uevents import only_own_uevents
+from pinfold.topology.sysfs.hotplug import HotplugError, KernelEventSource
+from tests.harness.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.harness.uevents import only_own_uevents
 
 pytestmark = pytest.mark.real
 CPUS = "sys/devices/system/cpu"

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.support.agents import running
-from tests.support.forked import run_pinfold
-from tests.support.waiting import wait_until
+from tests.harness.agents import running
+from tests.harness.forked import run_pinfold
+from tests.harness.waiting import wait_until
+from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
 
 def manifest(name: str) -> str:

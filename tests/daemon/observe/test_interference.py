@@ -7,17 +7,17 @@ import shutil
 import click
 import pytest
 
-from agent.commands.status import filter_status, format_node_status
-from agent.formats.stored.redaction import Redaction
-from agent.model.cpuset import CPUSet
-from agent.node.machine.topology import read_topology
-from agent.policy.cgroups.settings import Settings
-from agent.serve.routes import Request
-from agent.serve.status_page import StatusPage
+from pinfold.commands.status import filter_status, format_node_status
+from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cpuset import CPUSet
+from pinfold.status.status_page import StatusPage
+from pinfold.support.servers.routes import Request
+from pinfold.tools.doctor.redaction import Redaction
+from pinfold.topology.sysfs.reader import read_topology
 from tests.daemon.metered_node import MeteredNode, metered
-from tests.policy.nodes import managers
-from tests.support.agents import TWO_SOCKETS, pod_text, running
-from tests.support.state_managers import T8
+from tests.harness.agents import TWO_SOCKETS, pod_text, running
+from tests.harness.state_managers import T8
+from tests.policies.nodes import managers
 
 LABELS = '{cpus="1-2",level="container",pod_namespace="default",pod_name="db",container_name="main"}'
 UNKNOWN = ("unknown", None, None, None)

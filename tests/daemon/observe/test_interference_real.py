@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.support.agents import PATIENCE_SECONDS, pod_text, running
-from tests.support.ports import reserve_port
+from tests.enforcement.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.harness.agents import PATIENCE_SECONDS, pod_text, running
+from tests.harness.ports import reserve_port
 
 pytestmark = pytest.mark.real
 # The busy process needs this to stand out on a busy machine. It then starves other tests, so it must end soon, and
@@ -44,7 +44,16 @@ def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None
                 try:
                     os.sched_setaffinity(noise.pid, {int(cpu)})
                     status = agent.until(lambda now: any(each["excess"] == "others" for each in now["interference"]))
-                    explain = ["-m", "agent", "explain", "db", "-o", "json", "--socket", str(tmp_path / "control.sock")]
+                    explain = [
+                        "-m",
+                        "pinfold",
+                        "explain",
+                        "db",
+                        "-o",
+                        "json",
+                        "--socket",
+                        str(tmp_path / "control.sock"),
+                    ]
                     (explained,) = json.loads(subprocess.check_output([*HIGH_PRIORITY, sys.executable, *explain]))
                     private, public = scrape("http"), scrape("metrics")
                 finally:

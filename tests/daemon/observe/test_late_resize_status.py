@@ -8,15 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.daemon.observe.observer import PodSources
-from agent.kube.access import ConnectionSettings
-from agent.kube.sources import source
-from agent.kube.sources.kubelet import KubeletSource
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.state import ResizeState
-from agent.serve.health import HealthChecks
-from tests.kube.servers import pod, pod_list, served
-from tests.support.waiting import wait_for_value
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.model.state import ResizeState
+from pinfold.pods.sources import source
+from pinfold.pods.sources.kubelet import KubeletSource
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.support.kube.access import ConnectionSettings
+from pinfold.support.servers.health import HealthChecks
+from tests.harness.waiting import wait_for_value
+from tests.support.kube.servers import pod, pod_list, served
 
 NO_PERIODIC_POLL = 3600
 

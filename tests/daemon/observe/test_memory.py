@@ -6,18 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from agent.daemon.observe.memory import MemoryWatch
-from agent.formats.results.status import select_problems
-from agent.model.problems import ProblemKind
-from agent.policy.managers import start
-from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
-from agent.serve.control import ControlServer
+from pinfold.daemon.control.server import ControlServer
+from pinfold.daemon.observe.memory import MemoryWatch
+from pinfold.model.problems import ProblemKind
+from pinfold.policies.managers import start
+from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from pinfold.status.formats.encoding import select_problems
 from tests.daemon.scripted_node import Node
-from tests.kube import servers
-from tests.policy.nodes import machine, managers
-from tests.support.forked import run_pinfold
-from tests.support.pinned_memory import GIB, write_meminfo, write_usage
-from tests.support.waiting import wait_until
+from tests.harness.forked import run_pinfold
+from tests.harness.pinned_memory import GIB, write_meminfo, write_usage
+from tests.harness.waiting import wait_until
+from tests.policies.nodes import machine, managers
+from tests.support.kube import servers
 
 HUGE = "hugepages-2Mi"
 MACHINE = machine({0: "0-3", 1: "4-7"}, {node: {"memory": 8 * GIB, HUGE: 100 << 20} for node in (0, 1)})

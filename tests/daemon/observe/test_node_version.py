@@ -8,15 +8,15 @@ from contextlib import contextmanager
 
 import pytest
 
-from agent.fleet.fit import get_admission_inputs
-from agent.formats.workloads.pods import encode_pod
-from tests.fleet.agents import agent_pod, node_view
-from tests.kube.servers import pod, pod_list, served
-from tests.queues.pods import pod as resizing_pod
-from tests.replay.recordings import differences
-from tests.support.agents import TWO_SOCKETS, pod_text, running
-from tests.support.forked import run_pinfold
-from tests.support.waiting import wait_for_value, wait_until
+from pinfold.pods.formats.pods import encode_pod
+from pinfold.tools.kubectl.rules.fit import get_admission_inputs
+from tests.harness.agents import TWO_SOCKETS, pod_text, running
+from tests.harness.forked import run_pinfold
+from tests.harness.waiting import wait_for_value, wait_until
+from tests.occupancy.cluster.agents import agent_pod, node_view
+from tests.parts.queues.pods import pod as resizing_pod
+from tests.support.kube.servers import pod, pod_list, served
+from tests.tools.replay.recordings import differences
 
 SIZES = {"cpu": "2", "memory": "64Mi"}
 GUARANTEED_FROM_1_37 = {

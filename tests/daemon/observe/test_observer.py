@@ -7,28 +7,28 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.connections import LoopInputs, LoopOutputs
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.inbox import Inbox
-from agent.daemon.loop import Daemon
-from agent.daemon.observe.devices import DeviceWatch
-from agent.daemon.observe.observer import InputCollector, PodSources
-from agent.daemon.publish.publisher import Publisher
-from agent.kube.sources.listed_pods import MAX_DELETED, PodCache
-from agent.kube.sources.manifests import ManifestListing
-from agent.kube.sources.source import PodSourceRunner
-from agent.model.queue import QUEUE_LABEL
-from agent.node.cgroups.enforcer import NoOpEnforcer
-from agent.node.cgroups.errors import CgroupError
-from agent.policy.reconcile.observation import DesiredPod
-from agent.process.bounded_calls import BoundedCalls
-from agent.serve.health import HealthChecks
-from agent.serve.node_view import NodeSnapshots
-from agent.serve.series import Counters
-from tests.kube.servers import pod
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
-from tests.support.state_managers import started
+from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.daemon.enforce.passes import Enforcement
+from pinfold.daemon.inbox import Inbox
+from pinfold.daemon.loop import Daemon
+from pinfold.daemon.observe.devices import DeviceWatch
+from pinfold.daemon.observe.observer import InputCollector, PodSources
+from pinfold.daemon.publish.publisher import Publisher
+from pinfold.enforcement.cgroups.enforcer import NoOpEnforcer
+from pinfold.enforcement.cgroups.errors import CgroupError
+from pinfold.model.queue import QUEUE_LABEL
+from pinfold.pods.sources.listed_pods import MAX_DELETED, PodCache
+from pinfold.pods.sources.manifests import ManifestListing
+from pinfold.pods.sources.source import PodSourceRunner
+from pinfold.reconcile.observation import DesiredPod
+from pinfold.status.node_view import NodeSnapshots
+from pinfold.status.series import Counters
+from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.servers.health import HealthChecks
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
+from tests.harness.state_managers import started
+from tests.support.kube.servers import pod
 
 
 class UnreadableEnforcer(Enforcement):

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from tests.kube.servers import pod
-from tests.kube.sources.pods_service import Kubelet, serving
-from tests.support.agents import Agent, running
-from tests.support.ports import reserve_port
+from pinfold.model.cpuset import CPUSet
+from tests.harness.agents import Agent, running
+from tests.harness.ports import reserve_port
+from tests.pods.sources.pods_service import Kubelet, serving
+from tests.support.kube.servers import pod
 
 
 def pod_with_allocated_resources(name: str, cpu: str, wanted: str = "", phase: str = "Running") -> dict[str, Any]:

@@ -11,24 +11,24 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from agent.cli import cli
-from agent.config.schema import Config
-from agent.daemon.observe.observer import PodSources
-from agent.daemon.observe.resource_claims import ClaimWatch
-from agent.display.page.pods import render_pods
-from agent.kube.resource_claims import SLICES
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.resource_claims import ClaimReference
-from agent.model.state import EMPTY_STATE, PodRecord
-from agent.policy.reconcile.observation import DesiredPod
-from agent.serve.health import HealthChecks
-from tests.fleet.agents import small
-from tests.kube.servers import served
-from tests.support.claim_node import APIServer, agent_of, pinned
-from tests.support.claims import DRIVER, claiming_pod
-from tests.support.device_node import NODES, cpus
-from tests.support.nodes import named
-from tests.support.waiting import wait_until
+from pinfold.commands.cli import cli
+from pinfold.config.schema import Config
+from pinfold.daemon.observe.claim_readers import SLICES
+from pinfold.daemon.observe.observer import PodSources
+from pinfold.daemon.observe.resource_claims import ClaimWatch
+from pinfold.model.resource_claims import ClaimReference
+from pinfold.model.state import EMPTY_STATE, PodRecord
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.reconcile.observation import DesiredPod
+from pinfold.status.display.page.pods import render_pods
+from pinfold.support.servers.health import HealthChecks
+from tests.harness.claim_node import APIServer, agent_of, pinned
+from tests.harness.claims import DRIVER, claiming_pod
+from tests.harness.device_node import NODES, cpus
+from tests.harness.nodes import named
+from tests.harness.waiting import wait_until
+from tests.occupancy.cluster.agents import small
+from tests.support.kube.servers import served
 
 
 def command(*arguments):

@@ -8,26 +8,26 @@ from collections import defaultdict
 from contextlib import contextmanager
 from dataclasses import replace
 
-from agent.daemon.publish.report import Reporter
-from agent.fleet.publish import StatusBuilder
-from agent.formats.served.occupancy import OccupancyEncoder
-from agent.kube.access import ConnectionSettings
-from agent.kube.client import HTTPClient
-from agent.kube.newest_report import ReportMailbox
-from agent.kube.placements import NOT_PINNED, PLACEMENT, SHORTAGE, STATUS, PodAnnotationWriter
-from agent.kube.report_parts import WriterOptions
-from agent.kube.sources.listed_pods import PodCache
-from agent.kube.sources.source import PodSourceRunner
-from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
-from agent.policy.cgroups.names import Driver
-from agent.policy.occupancy import NodeIdentity
-from agent.policy.pods import kai
-from agent.serve.series import Counters
+from pinfold.daemon.publish.report import Reporter
+from pinfold.model.cgroup_names import Driver
+from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
+from pinfold.occupancy.annotations.publish import StatusBuilder
+from pinfold.occupancy.delivery.newest_report import ReportMailbox
+from pinfold.occupancy.delivery.options import WriterOptions
+from pinfold.occupancy.delivery.pod_annotations import NOT_PINNED, PLACEMENT, SHORTAGE, STATUS, PodAnnotationWriter
+from pinfold.occupancy.formats.report import OccupancyEncoder
+from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.pods.sources.listed_pods import PodCache
+from pinfold.pods.sources.source import PodSourceRunner
+from pinfold.policies.pods import kai
+from pinfold.status.series import Counters
+from pinfold.support.kube.access import ConnectionSettings
+from pinfold.support.kube.client import HTTPClient
 from tests.daemon.enforce.judged_node import JudgedNode
 from tests.daemon.enforce.remembering_node import remembering_node
 from tests.daemon.enforce.stepped_agent import SteppedAgent
 from tests.daemon.systemd_node import KERNELS
-from tests.kube.report_cluster import Cluster, serving
+from tests.occupancy.delivery.report_cluster import Cluster, serving
 
 SOURCES = ("kubelet", "apiserver")
 UNLABELED = ("", "", None, None)

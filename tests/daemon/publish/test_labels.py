@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from agent.model.pod import QOSClass
+from pinfold.model.pod import QOSClass
 from tests.daemon.enforce.judged_node import configure, machine  # noqa: F401
 from tests.daemon.publish.publishing_node import UNLABELED, publishing_node
-from tests.daemon.queued_host import QueuedHost, queue
+from tests.parts.teams.queued_host import QueuedHost, queue
 
 RESEARCH, PROD = ("research", "job-1", True, 0.5), ("prod", "job-2", False, 0.25)
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from agent.config.schema import Config
-from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from pinfold.config.schema import Config
+from tests.harness.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

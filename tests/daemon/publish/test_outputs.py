@@ -6,15 +6,15 @@ import threading
 
 import pytest
 
-from agent.daemon.enforce.unplaced_pods import EvictionScheduler
-from agent.daemon.inbox import ChangedInput, ControlRequest
-from agent.errors import AgentError
-from agent.node.service_manager import ServiceManager
-from agent.node.state.decision_log import DecisionLog
-from agent.node.state.files import FileOps
-from agent.node.state.store import NAME, NewerStateFileError
-from agent.policy.reconcile.eviction import EvictionRule
-from agent.proto import podresources_v1_pb2 as v1
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.store import NAME, NewerStateFileError
+from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler
+from pinfold.daemon.inbox import ChangedInput, ControlRequest
+from pinfold.daemon.publish.decision_log import DecisionLog
+from pinfold.errors import AgentError
+from pinfold.proto import podresources_v1_pb2 as v1
+from pinfold.reconcile.eviction import EvictionRule
+from pinfold.support.process.service_manager import ServiceManager
 from tests.daemon.state_files import newer_copy
 
 
@@ -77,7 +77,7 @@ def test_slow_decision_log_is_a_problem_only_until_its_write_completes(node, mon
 
     node.outputs = {"decision_log": DecisionLog(node.folder, 1 << 20)}
     node.restart()
-    monkeypatch.setattr("agent.node.state.decision_log.FileOps", SlowFiles)
+    monkeypatch.setattr("pinfold.daemon.publish.decision_log.FileOps", SlowFiles)
     node.apply("web")
     node.notify()
     assert "decisions are not recorded" in node.views.read()[1].problems[0]

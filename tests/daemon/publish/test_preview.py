@@ -9,19 +9,19 @@ from contextlib import closing
 
 import pytest
 
-from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
-from agent.proto import nri_v1alpha1_pb2 as nri
+from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
+from pinfold.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.simulation import Simulation
-from tests.kube.report_cluster import Cluster
-from tests.kube.servers import served
-from tests.node.nri_runtime import FakeRuntime
-from tests.policy.nodes import pod
-from tests.support.agents import TWO_SOCKETS, running
-from tests.support.forked import run_pinfold
-from tests.support.ports import reserve_port
-from tests.support.scraping import samples
-from tests.support.start_gate import Kubelet, request
-from tests.support.waiting import wait_until
+from tests.enforcement.runtime.nri_runtime import FakeRuntime
+from tests.harness.agents import TWO_SOCKETS, running
+from tests.harness.forked import run_pinfold
+from tests.harness.ports import reserve_port
+from tests.harness.scraping import samples
+from tests.harness.start_gate import Kubelet, request
+from tests.harness.waiting import wait_until
+from tests.occupancy.delivery.report_cluster import Cluster
+from tests.policies.nodes import pod
+from tests.support.kube.servers import served
 
 SIZES = {"a": "14", "b": "16", "late": "4", "fraction": "500m"}
 

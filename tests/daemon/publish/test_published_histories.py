@@ -10,9 +10,9 @@ import random
 
 import pytest
 
-from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
-from agent.model.quantity import Quantity
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import QOSClass
+from pinfold.model.quantity import Quantity
 from tests.daemon.enforce.judged_node import GUARANTEED, NODE_MIB, STATIC_MEMORY, configure, machine  # noqa: F401
 from tests.daemon.enforce.remembering_node import POD, Size
 from tests.daemon.publish.publishing_node import SOURCES, publishing_node

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from agent.daemon.publish.report import DeliveryStatus
-from agent.serve.series import Counters
+from pinfold.daemon.publish.report import DeliveryStatus
+from pinfold.status.series import Counters
 
 
 def observed_report_delays(counters: Counters) -> tuple[int, float]:

@@ -10,20 +10,20 @@ from urllib.request import urlopen
 
 import pytest
 
-from agent.formats.results.status import select_problems
-from agent.model.problems import ProblemKind
-from agent.model.state import Epoch
-from agent.queues.accounting.node_report import NodeReport, decode_report
-from agent.queues.rules.charge import NANO
-from tests.accountant.processes import CLUSTER, write_objects
-from tests.accountant.processes import serving as running_accountant
-from tests.kube.report_cluster import Cluster, serving
-from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
-from tests.support.certificates import make_ca, make_pair
-from tests.support.fake_accountant import Accountant, listening
-from tests.support.forked import run_pinfold
-from tests.support.ports import reserve_port
-from tests.support.waiting import wait_until
+from pinfold.model.problems import ProblemKind
+from pinfold.model.state import Epoch
+from pinfold.parts.queues.accounting.node_report import NodeReport, decode_report
+from pinfold.parts.queues.rules.charge import NANO
+from pinfold.status.formats.encoding import select_problems
+from tests.harness.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
+from tests.harness.certificates import make_ca, make_pair
+from tests.harness.fake_accountant import Accountant, listening
+from tests.harness.forked import run_pinfold
+from tests.harness.ports import reserve_port
+from tests.harness.waiting import wait_until
+from tests.occupancy.delivery.report_cluster import Cluster, serving
+from tests.parts.queues.accountant.processes import CLUSTER, write_objects
+from tests.parts.queues.accountant.processes import serving as running_accountant
 
 
 def spool_config(tmp_path: Path, **more: Any) -> dict[str, Any]:

@@ -7,21 +7,21 @@ from urllib.request import urlopen
 
 import pytest
 
-from agent.config.schema import Config
-from agent.daemon.enforce.backends import build_no_op_enforcement
-from agent.daemon.enforce.gate import StartGate
-from agent.daemon.enforce.specs import GateOptions
-from agent.daemon.publish.startup_taint import StartupTaint
-from agent.serve.health import HealthChecks
-from agent.serve.series import Counters
-from tests.kube.servers import served
-from tests.kube.tainted_node import DEDICATED, STARTUP, TaintedNode
-from tests.node.nri_runtime import FakeRuntime
-from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
-from tests.support.ports import reserve_port
-from tests.support.start_gate import loop_access
-from tests.support.state_managers import started
-from tests.support.waiting import wait_for_value, wait_until
+from pinfold.config.schema import Config
+from pinfold.daemon.enforce.backends import build_no_op_enforcement
+from pinfold.daemon.gate.plugin import StartGate
+from pinfold.daemon.gate.specs import GateOptions
+from pinfold.daemon.publish.startup_taint import StartupTaint
+from pinfold.status.series import Counters
+from pinfold.support.servers.health import HealthChecks
+from tests.daemon.publish.tainted_node import DEDICATED, STARTUP, TaintedNode
+from tests.enforcement.runtime.nri_runtime import FakeRuntime
+from tests.harness.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
+from tests.harness.ports import reserve_port
+from tests.harness.start_gate import loop_access
+from tests.harness.state_managers import started
+from tests.harness.waiting import wait_for_value, wait_until
+from tests.support.kube.servers import served
 
 
 @pytest.fixture

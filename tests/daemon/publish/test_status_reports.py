@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from agent.config.schema import Config
-from agent.fleet.nodes import PublishedTopology, decode_published_topology
-from agent.kube.access import ConnectionSettings
-from agent.kube.report_parts import WriterOptions
-from agent.kube.reports import ReportWriter
-from agent.model.occupancy import STATUS_ANNOTATION
-from agent.policy.cgroups.verification import APPLIED, NodeVerification
-from tests.fleet.agents import Worker, small
-from tests.kube.report_cluster import Cluster, serving, started, writing
-from tests.support.nodes import named
-from tests.support.pods import app, guaranteed
-from tests.support.waiting import wait_until
+from pinfold.config.schema import Config
+from pinfold.enforcement.rules.verification import APPLIED, NodeVerification
+from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.occupancy.cluster.nodes import PublishedTopology, decode_published_topology
+from pinfold.occupancy.delivery.kubernetes import ReportWriter
+from pinfold.occupancy.delivery.options import WriterOptions
+from pinfold.support.kube.access import ConnectionSettings
+from tests.harness.nodes import named
+from tests.harness.pods import app, guaranteed
+from tests.harness.waiting import wait_until
+from tests.occupancy.cluster.agents import Worker, small
+from tests.occupancy.delivery.report_cluster import Cluster, serving, started, writing
 
 DENIALS = [
     (422, "ValidatingAdmissionPolicy 'own-node' with binding 'own-node' denied request: no"),

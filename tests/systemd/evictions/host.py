@@ -9,11 +9,11 @@ import traceback
 from contextlib import suppress
 from pathlib import Path
 
-from agent.commands.pin import HostClients, pin_workload, unpin_workload
-from agent.errors import AgentError
-from agent.model.quantity import Quantity
-from agent.node.cgroups.systemd import SystemdBus
-from agent.serve.control_client import ControlClient
+from pinfold.commands.pin import HostClients, pin_workload, unpin_workload
+from pinfold.daemon.control.client import ControlClient
+from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+from pinfold.errors import AgentError
+from pinfold.model.quantity import Quantity
 
 UNITS, MANIFESTS, RUNS = Path("/etc/systemd/system"), Path("/etc/pinfold/manifests"), Path("/out/runs")
 SOURCE = Path(__file__).resolve().parents[3]
@@ -84,7 +84,7 @@ def install():
     shipped = (SOURCE / "systemd/pinfold.service").read_text().replace("Group=pinfold", "")
     (UNITS / "pinfold.service").write_text(shipped.replace("/opt/pinfold/bin/pinfold", " ".join(PINFOLD)))
     (UNITS / "pinfold.service.d").mkdir(exist_ok=True)
-    settings = f"Environment=PYTHONPATH={SOURCE}:/packages\nRuntimeDirectory=controllers\nRestartSec=0"
+    settings = f"Environment=PYTHONPATH={SOURCE}:{SOURCE}/agent:/packages\nRuntimeDirectory=controllers\nRestartSec=0"
     (UNITS / "pinfold.service.d/test.conf").write_text(f"[Service]\n{settings}\n")
     systemctl("daemon-reload")
     assert systemctl("enable", "--now", "pinfold").returncode == 0, run("journalctl", "-u", "pinfold").stdout

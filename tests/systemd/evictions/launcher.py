@@ -46,9 +46,6 @@ if __name__ == "__main__":
     os.open = open_simulated
     if sys.argv[1] == "run":
         # On a busy machine, every reading of the units is slow, and the agent would answer from an earlier one.
-        # tests/daemon/enforce/test_reclaim_units.py checks that with a fake clock.
-        package = Path(importlib.import_module("agent.daemon").__file__).parent
-        (path,) = package.rglob("reclaim.py")  # each release has it in another place
-        name = ".".join(path.relative_to(package).with_suffix("").parts)
-        importlib.import_module(f"agent.daemon.{name}")._SLOW_SECONDS = math.inf
-    runpy.run_module("agent", run_name="__main__")
+        # tests/parts/teams/test_reclaim_units.py checks that with a fake clock.
+        importlib.import_module("pinfold.parts.teams.reclaim")._SLOW_SECONDS = math.inf
+    runpy.run_module("pinfold", run_name="__main__")

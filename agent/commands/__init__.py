@@ -1,1 +1,0 @@
-"""The subcommands of `pinfold`, one per module. `agent.cli` imports only the requested one."""

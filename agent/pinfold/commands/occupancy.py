@@ -1,0 +1,228 @@
+"""`pinfold occupancy`: shows the node's occupancy report, as a scheduler receives it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, cast
+
+import click
+import grpc
+from google.protobuf.json_format import MessageToDict
+
+from pinfold.client import Connection, connect, get_occupancy, watch_occupancy
+from pinfold.client.channel import TIMEOUT_SECONDS
+from pinfold.commands.agent_discovery import find_node_socket
+from pinfold.commands.options import add_namespace_option
+from pinfold.commands.pods import (
+    add_filename_option,
+    format_problems,
+    read_pod_names,
+    resolve_pod_name,
+    warn_of_unused_name,
+)
+from pinfold.errors import AgentError
+from pinfold.model.problems import Problem, select_for_pods
+from pinfold.model.status_keys import ProblemFields
+from pinfold.occupancy.display.text import format_occupancy, format_report_pods
+from pinfold.proto.node_v1_pb2 import StatusRequest
+from pinfold.status.formats.problems import decode_problems
+from pinfold.support.output import add_output_option, print_document, print_line, print_result, terminal_width
+from pinfold.support.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
+
+_PROBLEM_POLL_SECONDS = 1.0
+
+
+class NodeServiceError(AgentError):
+    """The agent's node service cannot be reached."""
+
+
+@dataclass(frozen=True, slots=True)
+class _PodFilter:
+    """The pods that the command line selects."""
+
+    names: Sequence[str]
+    namespace: str | None
+    queue: str | None
+    problems: Sequence[Problem] = ()  # of the node
+
+    def __bool__(self) -> bool:
+        return bool(self.names) or self.namespace is not None or self.queue is not None
+
+    def warn_of_unused_names(self, report: Mapping[str, Any]) -> None:
+        """Say if no pod has the queue or the namespace, which may be misspelt."""
+        pods = (*report["pods"].values(), *report.get("pending", ()))
+        if self.queue:
+            warn_of_unused_name("queue", self.queue, pods)
+        if self.namespace and not self.names:
+            warn_of_unused_name("namespace", self.namespace, pods)
+
+    def apply(self, report: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the report with only the matching pods. Raises NoSuchPodError if a named pod is not in it."""
+        known = _list_pod_names(report)
+        wanted = {
+            resolve_pod_name(name, self.namespace, known, "in the node's report", problems=self.problems)
+            for name in self.names
+        }
+
+        def matches(pod: Mapping[str, Any]) -> bool:
+            if self.queue not in (None, pod["queue"]):
+                return False
+            return (
+                f"{pod['namespace']}/{pod['name']}" in wanted if wanted else self.namespace in (None, pod["namespace"])
+            )
+
+        pending = {"pending": list(filter(matches, report["pending"]))} if "pending" in report else {}
+        return {**report, "pods": {uid: pod for uid, pod in report["pods"].items() if matches(pod)}, **pending}
+
+
+def _list_pod_names(report: Mapping[str, Any]) -> set[str]:
+    return {f"{pod['namespace']}/{pod['name']}" for pod in (*report["pods"].values(), *report.get("pending", ()))}
+
+
+@click.command()
+@click.argument("pods", nargs=-1, metavar="[POD]...")
+@add_namespace_option
+@add_filename_option
+@click.option("--queue", metavar="QUEUE", help="Show only pods whose label names this queue.")
+@click.option(
+    "--socket",
+    type=click.Path(path_type=Path, readable=False),
+    default=find_node_socket,
+    help="The socket of the agent's node service.  [default: auto-detected]",
+)
+@add_output_option("wide")
+@click.option("-w", "--watch", is_flag=True, help="Print the report again after every change, until interrupted.")
+def command(
+    pods: tuple[str, ...],
+    namespace: str | None,
+    files: tuple[Path, ...],
+    queue: str | None,
+    socket: Path,
+    output: str,
+    watch: bool,
+) -> None:
+    """Show the desired, allocated, actual and effective sizes of the pods, and the room on each NUMA node.
+
+    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown. Filters do not change the node's totals.
+
+    Schedulers and queues count the effective size, which is the largest of the other three unless a resize is infeasible.
+    `-o wide` adds the containers and what they hold on each NUMA node. `-o json` prints the occupancy report; with --watch,
+    each line is a full report. See `pinfold docs occupancy`.
+
+    \b
+    Examples:
+      pinfold occupancy
+      pinfold occupancy db -n prod
+      pinfold occupancy --queue research
+      pinfold occupancy --watch -o json
+    """
+    selected = _PodFilter([*pods, *read_pod_names(files)], namespace, queue)
+    with connect(socket) as node:
+        try:
+            report = get_occupancy(node)  # unlike a watch, this call fails if the agent is not running
+            selected.warn_of_unused_names(report)
+            if selected:
+                selected = replace(selected, problems=_fetch_problems(node))
+            if not watch:
+                part = selected.apply(report)
+                _print_report(part, output, is_filtered=bool(selected))
+                for line in format_problems(select_for_pods(selected.problems, _list_pod_names(part))):
+                    print_line(line, err=output in ("json", "yaml"))
+                return
+            printer = _ProblemPrinter(node, to_stderr=output in ("json", "yaml"))
+            with _print_client_warnings(), printer.running() if selected else nullcontext():
+                shown = None
+                for part in map(selected.apply, watch_occupancy(node)):
+                    if (current := (part["pods"], part.get("pending", []))) != shown or not selected:
+                        _print_watched_report(part, output, is_first=shown is None, is_filtered=bool(selected))
+                    shown = current
+                    printer.pods = _list_pod_names(part)
+        except grpc.RpcError as error:
+            raise _convert_rpc_error(socket, error) from error
+
+
+def _fetch_problems(node: Connection) -> list[Problem]:
+    status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
+    fields = MessageToDict(status.state.node, always_print_fields_with_no_presence=True)
+    return decode_problems(cast("ProblemFields", fields))
+
+
+@dataclass(slots=True)
+class _ProblemPrinter:
+    """Prints each new problem of the watched pods. It polls, because a rejected edit changes no report."""
+
+    node: Connection
+    to_stderr: bool
+    pods: Collection[str] = ()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        stopping = threading.Event()
+        threading.Thread(target=self._poll, args=(stopping,), daemon=True).start()
+        try:
+            yield
+        finally:
+            stopping.set()
+
+    def _poll(self, stopping: threading.Event) -> None:
+        shown: list[Problem] = []
+        while not stopping.wait(_PROBLEM_POLL_SECONDS):
+            # The watch itself reports an outage or a closed pipe. A closed channel raises ValueError.
+            with suppress(grpc.RpcError, OSError, ValueError):
+                current = select_for_pods(_fetch_problems(self.node), self.pods)
+                for line in format_problems(problem for problem in current if problem not in shown):
+                    print_line(line, err=self.to_stderr)
+                shown = current
+
+
+def _print_report(report: Mapping[str, Any], output: str, *, is_filtered: bool) -> None:
+    format_lines = format_report_pods if is_filtered else format_occupancy
+    print_result(output, report, format_lines(report, wide=output == "wide", width=terminal_width(output)))
+
+
+def _print_watched_report(report: Mapping[str, Any], output: str, *, is_first: bool, is_filtered: bool) -> None:
+    if output == "json":
+        print_document(json.dumps(report, separators=(",", ":")))
+        return
+    if not is_first:
+        print_line("---" if output == "yaml" else "")
+    _print_report(report, output, is_filtered=is_filtered)
+
+
+class _WarningPrinter(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        print_line(record.getMessage(), err=True)
+
+
+@contextmanager
+def _print_client_warnings() -> Iterator[None]:
+    logger, handler = logging.getLogger("pinfold.client"), _WarningPrinter()
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
+def _convert_rpc_error(socket: Path, error: grpc.RpcError) -> NodeServiceError:
+    details = error.details() or ""
+    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return NodeServiceError(f"{socket}: the agent does not respond", hint="see the agent's log")
+    if "Permission denied" in details:  # gRPC reports every failed connection as UNAVAILABLE, without an errno
+        hint = "join the group that owns the socket (nodeService.group), or run as root"
+        return NodeServiceError(f"{socket}: permission denied", hint=hint)
+    start = "start the agent (systemctl start pinfold), or specify its nodeService.socket with --socket"
+    hint = hint_for_deployment(on_host=start, in_pod=SEE_AGENT_LOG)
+    if not os.path.lexists(socket):
+        return NodeServiceError(f"{socket}: no such socket", hint=hint)
+    if "Connection refused" in details:
+        return NodeServiceError(f"{socket}: no process is listening", hint=hint)
+    hint = "check that the path is the agent's nodeService.socket"
+    return NodeServiceError(f"{socket}: {error.code().name}: {details}", hint=hint)

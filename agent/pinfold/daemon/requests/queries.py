@@ -1,0 +1,149 @@
+"""Handlers for the control requests that change nothing. They run in the client's thread, and read the published view."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from pinfold import __version__
+from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.daemon.control.server import Caller
+from pinfold.daemon.decide.state import Snapshot
+from pinfold.daemon.features import Features
+from pinfold.daemon.inbox import Inbox, RequestCancelledError
+from pinfold.daemon.observe.interference import InterferenceMeter
+from pinfold.daemon.pins.confined_units import FOR_STATUS_SECONDS
+from pinfold.daemon.requests.changes import REFRESH, find_admitted_pod
+from pinfold.explain.display.explanation import Explanation
+from pinfold.model.status_keys import HostIsolationEntry, Status
+from pinfold.pods.device_locality import locate_device
+from pinfold.pods.formats.pod_names import full_names
+from pinfold.pods.formats.workloads.pod_templates import decode_templates
+from pinfold.status.node_view import NodeView
+from pinfold.support.process.bounded_calls import BoundedCalls
+
+if TYPE_CHECKING:
+    from pinfold.explain.snapshot import AdmissionSnapshot
+
+QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
+_REFRESH_SECONDS = 10.0  # if the loop is busy for longer, the answer is from the last view
+
+
+@dataclass(slots=True)
+class ControlQueries:
+    """The handlers of QUERIES. Thread-safe."""
+
+    inbox: Inbox
+    inputs: LoopInputs
+    outputs: LoopOutputs
+    get_snapshot: Callable[[], Snapshot]
+    meter: InterferenceMeter
+    started_seconds: float = field(default_factory=time.time)
+    _calls: BoundedCalls = field(default_factory=BoundedCalls)
+    _refreshing: threading.Lock = field(default_factory=threading.Lock)
+    _explaining: threading.Lock = field(default_factory=threading.Lock)
+
+    def call(self, method: str, params: Mapping[str, Any], caller: Caller) -> Mapping[str, Any]:
+        """Handle one query and return its response. Any AgentError is sent to the client unchanged."""
+        if method == "interference":
+            return self._get_interference_inputs(str(params.get("pod")))
+        is_new_pod = method == "snapshot" or "manifest" in params
+        # read before the refresh, so that the view lists the problem of each part that is not isolated
+        isolation, parts = None, Features()
+        if method == "status" and self.outputs.host is not None:
+            isolation = parts.call("host isolation", "status", self.outputs.host.status)
+        if params.get("cached") is not True:
+            request = {"pins": not is_new_pod, "explain": method == "explain"}
+            self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, request)
+        view = self.outputs.publisher.snapshots.read()[1].with_preview
+        if method == "status":
+            if failures := [problem for problem in parts.problems() if problem not in view.problems]:
+                view = replace(view, problems=(*view.problems, *failures))
+            return self._build_status(view, isolation)
+        if method == "snapshot":
+            from pinfold.explain.snapshot import encode_snapshot
+
+            snapshot = encode_snapshot(self._take_snapshot(view))
+            label = "" if view.preview_queues(view) is None else view.queue_label
+            return {"version": __version__, "snapshot": snapshot, "queueLabel": label}
+        found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
+        return {"pods": [each.encode_all_forms() for each in found]}
+
+    def _refresh(self, max_unit_age_seconds: float, caller: Caller, request: Mapping[str, bool]) -> None:
+        """Let the loop publish what changes without notice: the host's units, and the processes of pinned services."""
+        deadline = time.monotonic() + _REFRESH_SECONDS
+        if not all(each.ok for each in self.outputs.health_checks.liveness_results().values()):
+            return
+        # One refresh at a time, so that a container's start waits behind at most one.
+        if not self._refreshing.acquire(timeout=_REFRESH_SECONDS):
+            return
+        try:
+            if self.inputs.units is not None:
+                self.inputs.units.read(self._calls, max_unit_age_seconds)
+            self.inbox.submit_and_wait(REFRESH, request, replace(caller, start_by=deadline), wait_until=deadline)
+        except RequestCancelledError:
+            pass
+        finally:
+            self._refreshing.release()
+
+    def _build_status(self, view: NodeView, isolation: HostIsolationEntry | None) -> Status:
+        status = view.with_failed_checks(self.outputs.health_checks.problems()).status(
+            interference=self.meter.interference
+        )
+        del status["drift"]
+        if isolation is not None:
+            status["hostIsolation"] = isolation
+        if self.inputs.gate is not None:
+            status["nri"] = self.inputs.gate.describe_runtime()
+        status["agent"] = {
+            "pid": os.getpid(),
+            "startedSeconds": self.started_seconds,
+            "page": self.outputs.page,
+            "observeOnly": self.outputs.publisher.observe_only,
+        }
+        return status
+
+    def _take_snapshot(self, view: NodeView) -> AdmissionSnapshot:
+        from pinfold.explain.snapshot import AdmissionSnapshot
+
+        hugepages = self.get_snapshot().rules.options.free_hugepages()
+        rejected = tuple(rejection for rejection in view.rejected.values() if rejection.claims_room)
+        return AdmissionSnapshot(
+            view.managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label, rejected
+        )
+
+    def _explain_manifest(self, view: NodeView, params: Mapping[str, Any], caller: Caller) -> list[Explanation]:
+        """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
+        text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
+        found = []
+        with self._explaining:
+            decoded = decode_templates(
+                text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
+            )
+            root = self.get_snapshot().rules.options.root
+            templates = (replace(each, desired=locate_device(each.desired, root)) for each in decoded.templates)
+            for each in self._take_snapshot(view).explain(templates, view.preview_queues(view)):
+                if caller.is_gone():
+                    raise RequestCancelledError("the client has disconnected")
+                found.append(each)
+        return found
+
+    def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
+        target = self.get_snapshot().enforcement_target
+        verification = self.outputs.publisher.snapshots.read()[1].verification
+        isolation = self.outputs.host.status() if self.outputs.host is not None else None
+        site = self.meter.interference_diagnosis_inputs(target, verification, pod_name)
+        return {**site, "isolated": list(isolation["parts"]) if isolation else []}
+
+
+def _explain_pod(view: NodeView, params: Mapping[str, Any]) -> Explanation:
+    """Explain an admitted or rejected pod. Raises UnknownPodError."""
+    name = str(params.get("pod", ""))
+    rejected = [view.rejected[each].pod for each in full_names(name) if each in view.rejected]
+    return view.explain(
+        rejected[0] if rejected else find_admitted_pod(view.state, view.rejected, name, lambda: view.problems).pod
+    )

@@ -1,0 +1,192 @@
+"""Finds what would end a waiting resize now. Each remedy is verified on a copy of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from pinfold.explain.rules.advice import LESS_STRICT
+from pinfold.model.devices import NodeDevices
+from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
+from pinfold.policies.admission.referral import refer_to_explain
+from pinfold.policies.allocation.result import AdmissionResult
+from pinfold.policies.differences import RESIZE_REASONS
+from pinfold.policies.grants import fresh
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.tables import charged_blocks
+from pinfold.policies.node_fit import NodeCapacity, PodAmounts
+from pinfold.policies.pods.host_workloads import is_host_workload
+from pinfold.policies.room import numa_nodes_of_pod, waiting_target
+from pinfold.policies.topologymanager.options import TopologyPolicyName
+from pinfold.reconcile.beside_kubelet import PAUSED_HINT, admitted_by_kubelet, is_critical_pod, is_static_pod
+from pinfold.reconcile.decide import serve_running_pods
+from pinfold.reconcile.observation import DesiredPod, Observation, Refused
+from pinfold.reconcile.preview import hint_for_infeasible_resize
+from pinfold.reconcile.queue_gate import OVER_QUEUE
+from pinfold.reconcile.steps import Reconciliation, place, try_admit
+
+# A trial repeats every waiting resize, and competes with the reconcile loop for the interpreter.
+_MAX_NEIGHBORS = 12
+_MAX_REPEATED_RESIZES = 48  # in the trials without the neighbors of one pod
+LAST_RESORT = "request another size, such as the previous one"
+_GAVE_UP = f"{LAST_RESORT}; the search for other remedies stopped at its limit"
+
+
+@dataclass(frozen=True, slots=True)
+class Remedies:
+    """The ways out of a waiting resize; empty if the pod has none that waits."""
+
+    hint: str = ""
+    pods_in_the_way: tuple[str, ...] = ()  # the resize ends if any one of them is deleted
+
+
+def has_waiting_resize(record: PodRecord) -> bool:
+    """Return whether the pod waits for pinfold, and not for its kubelet or its queue, to get a new size."""
+    if record.phase is PodPhase.TERMINATING:
+        return False
+    if admitted_by_kubelet(record.source):
+        is_unplaced = record.unplaced is not None and waiting_target(record) is record.pod
+        return is_unplaced or record.degraded_reason in RESIZE_REASONS
+    return record.resize.state in (ResizeState.DEFERRED, ResizeState.INFEASIBLE) and record.resize.reason != OVER_QUEUE
+
+
+class RemedyFinder:
+    """The trials for one state, which its waiting resizes share. Not thread-safe.
+
+    rejected: the manifest pods that are not admitted, in the order in which they are tried.
+    """
+
+    def __init__(
+        self,
+        managers: Managers,
+        node: NodeCapacity,
+        state: State,
+        devices: NodeDevices,
+        *,
+        is_paused: bool,
+        rejected: Iterable[Refused] = (),
+    ) -> None:
+        self.managers = managers
+        self._node = node
+        self.state = state
+        self._devices = devices
+        self.is_paused = is_paused
+        self._rejected = [entry.pod for entry in rejected if entry.claims_room and entry.pod.uid not in state.pods]
+        self._amounts = PodAmounts()
+        self._without: dict[str, Reconciliation] = {}
+        self._with_policy: dict[TopologyPolicyName, Reconciliation] = {}
+        self.waiting = [uid for uid, record in state.pods.items() if has_waiting_resize(record)]
+
+    def find(self, uid: str, *, may_search: bool = True) -> Remedies:
+        """Return the remedies for a pod of the state."""
+        if uid not in self.waiting:
+            return Remedies()
+        if hint := hint_for_infeasible_resize(self.state.pods[uid].resize):
+            return Remedies(hint)
+        if self.is_paused:
+            return Remedies(PAUSED_HINT)
+        if not may_search:
+            return Remedies(refer_to_explain(self.state.pods[uid].pod.namespaced_name))
+        ways = ["recreate the pod with the new size"] if self.fits_if_recreated(uid) else []
+        neighbors, is_complete = self._list_neighbors(uid)
+        in_the_way = [other for other in neighbors if _is_resized(self._delete(other.pod.uid), uid)]
+        if in_the_way:
+            ways.append(self._advise_on_neighbors(in_the_way))
+        for policy in LESS_STRICT.get(self.managers.topology.name, ()):
+            if _is_resized(self._use_policy(policy), uid):
+                ways.append(f"use topologyManagerPolicy: {policy}")
+                break
+        fallback = LAST_RESORT if is_complete else _GAVE_UP
+        return Remedies(", or ".join(ways) or fallback, tuple(other.pod.namespaced_name for other in in_the_way))
+
+    def _advise_on_neighbors(self, in_the_way: list[PodRecord]) -> str:
+        """Name the least disruptive change of one neighbor."""
+        for record in in_the_way:
+            if record.phase is PodPhase.TERMINATING:
+                return f"wait for {record.pod.namespaced_name} to terminate"
+        for record in in_the_way:
+            if self.fits_if_recreated(record.pod.uid):
+                return f"recreate {record.pod.namespaced_name}"
+        return f"it would fit without {in_the_way[0].pod.namespaced_name}"
+
+    def _list_neighbors(self, uid: str) -> tuple[list[PodRecord], bool]:
+        """Return the largest pods, preferably on the pod's NUMA nodes, and whether those are all.
+
+        The smallest with the lowest priority comes first.
+        """
+        grants = self.state.grants
+        own_nodes = numa_nodes_of_pod(self.managers, grants, uid)
+
+        def size(record: PodRecord) -> tuple[bool, int, int]:
+            other = record.pod.uid
+            is_near = bool(numa_nodes_of_pod(self.managers, grants, other) & own_nodes)
+            return (
+                is_near,
+                len(grants.cpu.held_by(other)),
+                sum(block.size for block in charged_blocks(grants.memory, other)),
+            )
+
+        neighbors = []
+        for other, record in self.state.pods.items():
+            if other != uid and not is_critical_pod(record.pod) and not is_static_pod(record.pod):
+                neighbors.append(record)
+        count = min(_MAX_NEIGHBORS, max(1, _MAX_REPEATED_RESIZES // len(self.waiting)))
+        largest = sorted(neighbors, key=size)[-count:]
+        return sorted(largest, key=lambda record: record.pod.priority or 0), len(neighbors) <= count
+
+    def fits_if_recreated(self, uid: str) -> bool:
+        """Return whether a replacement with the pod's newest size gets its allocation now."""
+        return self.try_replacement(uid) is not None
+
+    def try_replacement(self, uid: str) -> AdmissionResult | None:
+        """Return the admission of a replacement with the pod's newest size, after the pods that already wait; None if it fails.
+
+        A pod that waits for its queue counts too, because the deletion may be what lets it in.
+        """
+        record = self.state.pods[uid]
+        pod = record.resize.desired or record.pod
+        if is_host_workload(uid) or not (result := self._delete(uid).admit(pod, record.source)).admitted:
+            return None
+        run = self._start_run(self.managers, self._delete(uid).state)
+        for earlier in self._rejected:
+            try_admit(run, DesiredPod(earlier))
+        if run.state is not run.before:
+            result = run.admit(pod, record.source)
+        return result if result.admitted else None
+
+    def try_empty_node(self, uid: str) -> AdmissionResult | None:
+        """Return the admission of that replacement if the node had no other pod; None if it fails."""
+        record = self.state.pods[uid]
+        if record.resize.state is ResizeState.INFEASIBLE:
+            return None
+        run = self._start_run(self.managers, replace(self.state, grants=fresh(self.managers), pods={}))
+        result = run.admit(record.resize.desired or record.pod, record.source)
+        return result if result.admitted else None
+
+    def _delete(self, uid: str) -> Reconciliation:
+        if uid not in self._without:
+            self._without[uid] = self._retry(self.managers, self.state.pods[uid])
+        return self._without[uid]
+
+    def _use_policy(self, policy: TopologyPolicyName) -> Reconciliation:
+        if policy not in self._with_policy:
+            looser = replace(self.managers, topology=replace(self.managers.topology, name=policy))
+            self._with_policy[policy] = self._retry(looser)
+        return self._with_policy[policy]
+
+    def _retry(self, managers: Managers, deleted: PodRecord | None = None) -> Reconciliation:
+        """Serve every admitted pod that waits, because another pod may take the room first."""
+        run = self._start_run(managers, self.state)
+        if deleted is not None:
+            run.release(deleted)
+        serve_running_pods(run, retry=True)
+        place(run, retry=True)
+        return run
+
+    def _start_run(self, managers: Managers, state: State) -> Reconciliation:
+        seen = Observation(devices=self._devices)
+        return Reconciliation(managers, self._node, state, seen, state, self._amounts)
+
+
+def _is_resized(run: Reconciliation, uid: str) -> bool:
+    return not has_waiting_resize(run.state.pods[uid])

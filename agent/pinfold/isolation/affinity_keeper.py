@@ -1,0 +1,78 @@
+"""Gives the host's threads their affinities back when a change of their cpuset has reset them.
+
+`pinfold.enforcement.rules.requested_affinity` has the rules.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterable, Sequence
+
+from pinfold.enforcement.affinities import AffinityReader
+from pinfold.enforcement.rules.requested_affinity import (
+    CgroupAffinities,
+    expect_affinities,
+    find_requests,
+    list_reset_threads,
+)
+from pinfold.isolation.settings import HostSettingError
+from pinfold.model.cpuset import CPUSet
+from pinfold.policies.host_confinement import Confinement
+
+_OTHER_NAMESPACE = 0  # in a cgroup's list, for a thread that the agent cannot see
+# The thread has exited, is a bound kernel thread, or has moved to a cgroup without these CPUs.
+_NOTHING_TO_RESTORE = (errno.ESRCH, errno.EINVAL)
+
+
+class LostAffinityError(HostSettingError):
+    """A thread of the host does not get its affinity back."""
+
+    hint = "give the agent CAP_SYS_NICE and the host's PID namespace, as the shipped unit and chart do"
+
+
+class AffinityKeeper:
+    """Keeps the affinities of the host's threads. Call `follow` before and after a cpuset is written.
+
+    set_affinity: sets the CPUs of a thread, or raises OSError.
+    """
+
+    def __init__(
+        self, reader: AffinityReader, set_affinity: Callable[[int, Iterable[int]], None] = os.sched_setaffinity
+    ) -> None:
+        self._reader = reader
+        self._set_affinity = set_affinity
+        self._requested: dict[str, CgroupAffinities] = {}
+
+    def follow(
+        self, cgroups: Iterable[str], settings: Sequence[Confinement], ordinary: CPUSet, *, after_write: bool
+    ) -> list[LostAffinityError]:
+        """Note the threads' affinities, and restore those that were reset since the last call. Return the first failure.
+
+        settings: those of the host's units.
+        ordinary: the online CPUs outside `isolcpus=`; empty if that names none.
+        after_write: whether the caller has written cpusets since the last call.
+        """
+        earlier, self._requested, errors = self._requested, {}, []
+        for name, now in self._reader.read_cgroup_threads(cgroups).items():
+            requested = find_requests(
+                now, earlier.get(name), expect_affinities(name, settings, ordinary), after_write=after_write
+            )
+            self._requested[name] = requested
+            if _OTHER_NAMESPACE in now.threads:
+                errors.append(
+                    LostAffinityError(f"the threads in {name} can lose their affinities, because they are hidden")
+                )
+            for thread in list_reset_threads(now, requested):
+                try:
+                    self._set_affinity(thread, requested.threads[thread])
+                except OSError as error:
+                    if error.errno not in _NOTHING_TO_RESTORE:
+                        text = f"thread {thread} in {name} has lost its affinity {requested.threads[thread]}"
+                        errors.append(LostAffinityError(f"{text}: {error.strerror}"))
+                        self._requested[name] = earlier.get(name, requested)  # the next call tries again
+        return errors[:1]
+
+    def forget(self) -> None:
+        """Drop the requests, because no call will follow that could notice their changes."""
+        self._requested = {}

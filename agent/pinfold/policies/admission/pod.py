@@ -1,0 +1,147 @@
+"""Admission of one pod: the ordered checks.
+
+`admit_pod` runs all checks, including the resource managers' `admit` (`pinfold.policies.allocation.scopes`). Both are pure
+functions that return the node's new allocations, or the unchanged ones if the pod is rejected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from pinfold.model.derived import without_key
+from pinfold.model.devices import PodDevices
+from pinfold.model.pod import Pod
+from pinfold.model.state import PodPhase, State
+from pinfold.policies.allocation.result import AdmissionResult
+from pinfold.policies.allocation.scopes import admit
+from pinfold.policies.eligibility import exclusive_requests
+from pinfold.policies.grants import ResizeReservation, free_again, hold_back, holds, remove, without_reserved
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
+from pinfold.policies.node_fit import (
+    NodeCapacity,
+    OutOfResource,
+    PodAmounts,
+    check_room_beside,
+    describe_resize_reservations,
+)
+from pinfold.policies.pods.charge import pod_with_admission_requests
+from pinfold.policies.pods.validation import InvalidPodError, require_valid
+from pinfold.policies.preferences import check_source
+from pinfold.policies.refusal import Refusal
+from pinfold.policies.room import describe_reservations, find_reservations, pods_affecting_reservations
+from pinfold.policies.topologymanager.devices import device_hints
+
+_MAX_LISTED_PODS = 3  # the maximum number of terminating pods listed in one hint
+INVALID_POD = "InvalidPod"  # the reason for a pod that the API server would have rejected
+
+
+def admit_pod(
+    managers: Managers,
+    node: NodeCapacity | None,
+    state: State,
+    pod: Pod,
+    hugepages: FreeHugepages | None = None,
+    devices: PodDevices | None = None,
+    amounts: PodAmounts | None = None,
+    *,
+    reserved: Sequence[ResizeReservation] | None = None,
+    is_standalone: bool | None = None,
+) -> AdmissionResult:
+    """Decide whether a pod is admitted now: check API validation, the resource managers, node fit and free hugepages.
+
+    The pod leaves the room that waiting resizes need. A rejection names them only if the pod would fit otherwise.
+
+    node: the node's allocatable resources; None if a kubelet has already checked that the pod is valid and fits.
+    hugepages: the free hugepages that the kernel reports; checked only with `node.freeHugepages: refuse`.
+    devices: the devices that a kubelet has allocated to the pod; None if they are unknown, or if the node has none.
+    amounts: a cache of the pods' requests, to reuse when checking many pods.
+    reserved: the reservations of the waiting resizes, if the state does not have them.
+    is_standalone: whether the pod comes from a manifest of this host; by default, whether `node` is set.
+    """
+    gates = managers.gates
+    try:
+        if node is not None:  # a kubelet's pod has passed its cluster's validation, whose rules may be newer
+            require_valid(pod, pod_level_resources=gates.pod_level_resources)
+    except InvalidPodError as error:
+        rule = "the pod's resources must pass the API server's validation"
+        return AdmissionResult(
+            False, state.grants, exclusive_requests(pod, gates), INVALID_POD, str(error), error.hint, rule=rule
+        )
+    try:
+        if not holds(state.grants, pod.uid):
+            check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
+    except Refusal as rejection:
+        return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
+    amounts = amounts or PodAmounts()
+    changing = amounts.census(state.pods).changing.values()
+    held = hold_back(state.grants, changing)
+    hints = device_hints(managers.machine.numa_mask, devices, last=managers.machine.incomplete_nodes)
+
+    def admit_beside(reservations: Sequence[ResizeReservation]) -> AdmissionResult:
+        free = without_reserved(held, reservations)
+        found = admit(managers, free, pod, hints)
+        if free is state.grants:
+            return found
+        return replace(found, grants=free_again(state.grants, free, found.grants, pod.uid))
+
+    verdict = admit_beside(())
+    if not verdict.admitted:
+        return verdict
+    if reserved is None:
+        reserved = find_reservations(managers, held, pods_affecting_reservations(state, changing), before=pod.uid)
+    counted = partial(pod_with_admission_requests, rule=managers.resize_rule)
+    try:
+        if node is not None:
+            others = without_key(state.pods, pod.uid)
+            check_room_beside(node, len(others), amounts.sum_requests(others, counted), pod)
+        if reserved:
+            verdict, binding = admit_beside(reserved), [each for each in reserved if not each.is_soft]
+            if not verdict.admitted and len(binding) < len(reserved):
+                verdict = admit_beside(binding)
+            verdict = replace(verdict, reserved=tuple(reserved))
+            if not verdict.admitted:
+                return verdict.with_held_by(describe_reservations(managers, state, binding))
+        if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
+            check_free_hugepages(verdict.grants, pod, hugepages)
+    except OutOfResource as rejection:
+        held_by = describe_resize_reservations(rejection.resource, changing, counted)
+        return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
+    except Refusal as rejection:
+        return AdmissionResult.refused(state.grants, verdict.claims, rejection)
+    return verdict
+
+
+def name_ending_pods(
+    managers: Managers,
+    node: NodeCapacity | None,
+    state: State,
+    pod: Pod,
+    refused: AdmissionResult,
+    devices: PodDevices | None = None,
+    amounts: PodAmounts | None = None,
+) -> AdmissionResult:
+    """Return the rejection with a hint to wait, if the pod will fit once the terminating pods have exited."""
+    ending = [
+        record.pod
+        for uid, record in (amounts or PodAmounts()).census(state.pods).changing.items()
+        if record.phase is PodPhase.TERMINATING and (node is not None or holds(state.grants, uid)) and uid != pod.uid
+    ]
+    if refused.admitted or not ending:
+        return refused
+    grants = state.grants
+    for each in ending:
+        grants = remove(managers, grants, each.uid)
+    gone = {each.uid for each in ending}
+    left = replace(state, grants=grants, pods={uid: each for uid, each in state.pods.items() if uid not in gone})
+    if not admit_pod(managers, node, left, pod, devices=devices).admitted:
+        return refused
+    names = ", ".join(each.namespaced_name for each in ending[:_MAX_LISTED_PODS]) + (
+        " and others" if ending[_MAX_LISTED_PODS:] else ""
+    )
+    return replace(
+        refused,
+        hint=f"wait: {names} {'is' if len(ending) == 1 else 'are'} already terminating, which will free enough resources",
+    )

@@ -1,0 +1,242 @@
+"""Decides the CPU limits of the shared containers in a pod that has a pod-level limit and exclusive CPUs (scope `container`).
+
+The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. The shared containers then share the
+rest of the pod's limit. No cgroup contains only them, so each may use the whole rest until together they have exceeded it.
+Their limits are then lowered. Each keeps a minimum, and only those minimums let a steady load exceed the pod's limit for long.
+
+All amounts are millicores. `exclusive` names the containers that have exclusive CPUs.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+
+from pinfold.model.pod import CLAIMED_CPU, CPU, Container, ContainerKind, Pod, ResourceList
+from pinfold.model.quantity import Quantity
+
+# No limit is lowered below one CPU, so a single thread is never slower than under the kubelet.
+LOWEST_SHARE_MILLIS = 1000
+_LOWEST_LIMIT_MILLIS = 10  # the kernel's minimum quota
+_STEP_MILLIS = 10  # systemd stores a quota in whole percents
+BUSY_MILLIS = 1 << 40  # stands for the usage of a container that takes all that it gets
+# Usage that is this close to the rest of the pod's limit changes no quota, so a steady load causes no writes.
+_MARGIN_ABOVE = 0.04
+_MARGIN_BELOW = 0.02
+_CFS_PERIOD_SECONDS = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class LimitExcess:
+    """Why a pod can use more CPU time than its pod-level limit, and how to prevent that."""
+
+    message: str
+    advice: str
+    is_lasting: bool  # False if it is possible only while an init container runs
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.advice}"
+
+
+def pod_limit_millis(pod: Pod) -> int:
+    """Return the CPU limit in `spec.resources`; 0 if there is none."""
+    return 0 if pod.resources is None else _cpu_millis(pod.resources.limits)
+
+
+def kubelet_limit_millis(pod: Pod, container: Container) -> int:
+    """Return a container's limit under the kubelet: the lower of its own and the pod's; 0 if there is none.
+
+    Only an init container or a sidecar can have a higher limit than its pod. cgroup v1 rejects such a quota.
+    """
+    return min(filter(None, (_cpu_millis(container.resources.limits), pod_limit_millis(pod))), default=0)
+
+
+def has_claimed_cpu(pod: Pod) -> bool:
+    """Return whether the kubelet adds CPU time from resource claims to the limits in the pod's spec (KEP-5517)."""
+    return CLAIMED_CPU in pod.annotations
+
+
+def needs_no_pod_quota(pod: Pod, exclusive: Collection[str]) -> bool:
+    """Return whether the pod's quota is to be removed for the sake of its exclusive containers.
+
+    An ordinary init container is no reason to give up a pod-level limit for the pod's whole life.
+    """
+    containers = _list_lasting_containers(pod) if pod_limit_millis(pod) else pod.containers
+    return any(container.name in exclusive for container in containers)
+
+
+def list_limit_sharers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
+    """Return the containers that share the rest of the pod's limit once its own quota is removed."""
+    if not pod_limit_millis(pod) or has_claimed_cpu(pod) or not needs_no_pod_quota(pod, exclusive):
+        return []
+    return _list_shared_containers(pod, exclusive)
+
+
+def shared_limit_millis(pod: Pod, exclusive: Collection[str], container: Container, lowered: Mapping[str, int]) -> int:
+    """Return a container's limit in a pod whose own quota is removed; 0 means no limit.
+
+    A shared sidecar or app container gets the rest of the pod's limit, unless it is in `lowered`. All other containers keep the
+    kubelet's limit.
+
+    lowered: the result of `follow_usage`. It can predate a resize, so no container gets less than its share among busy ones.
+    """
+    sharers = list_limit_sharers(pod, exclusive)
+    if container not in sharers:
+        return kubelet_limit_millis(pod, container)
+    full = _divide_rest(pod, exclusive, {container.name: BUSY_MILLIS})[container.name]
+    if container.name not in lowered:
+        return full
+    shares = _divide_rest(pod, exclusive, {sharer.name: BUSY_MILLIS for sharer in sharers})
+    return min(max(lowered[container.name], shares[container.name]), full)
+
+
+def follow_usage(
+    pod: Pod, exclusive: Collection[str], lowered: Mapping[str, int], usage: Mapping[str, float], seconds: float
+) -> dict[str, int]:
+    """Return the lowered limits by container, after the shared containers have had this average usage for `seconds`.
+
+    Three busy containers use 15 CPUs where 5 remain, so each gets 1.66. If they then take turns, they use only a third of the 5,
+    so their limits are tripled, which restores them.
+
+    Usage grows at most in proportion to the limits, so such an increase cannot make the same load exceed the pod's limit.
+    Restoring them whenever the usage is low would make the quotas oscillate for containers that are busy most of the time.
+
+    The agent calls this every `enforcement.periodSeconds`, but at most once a second. Over 10 s, the limits are lowered if the
+    usage is more than 5% above the rest, and raised if it is more than 3% below. Shorter periods have wider margins, up to 14%.
+
+    lowered: the previous result.
+    """
+    rest = _remaining_millis(pod, exclusive)
+    total = sum(usage.values())
+    error = _CFS_PERIOD_SECONDS / seconds  # a sample can include one period's quota more or less
+    is_above = total > rest * (1 + _MARGIN_ABOVE + error)
+    is_below = total < rest * (1 - _MARGIN_BELOW - error)
+    if not total or not (lowered or is_above):
+        return {}
+    shares = _divide_rest(pod, exclusive, usage)
+    limits = {}
+    for container in list_limit_sharers(pod, exclusive):
+        full = shared_limit_millis(pod, exclusive, container, {})
+        limit = shared_limit_millis(pod, exclusive, container, lowered)
+        if is_above:
+            limit = min(limit, shares[container.name])
+        elif is_below:
+            limit = _STEP_MILLIS * round(limit * rest / total / _STEP_MILLIS)
+            if limit >= full * (1 - _MARGIN_BELOW):
+                limit = full
+        if limit < full:
+            limits[container.name] = limit
+    return limits
+
+
+def _divide_rest(pod: Pod, exclusive: Collection[str], usage: Mapping[str, float]) -> dict[str, int]:
+    """Return the highest limits that cut this usage down to the rest of the pod's limit: equal parts on top of the minimums."""
+    bounds = {}
+    for sharer in list_limit_sharers(pod, exclusive):
+        bounds[sharer.name] = _least_share_millis(pod, sharer), kubelet_limit_millis(pod, sharer)
+
+    def limits_with(part: int) -> dict[str, int]:
+        return {name: min(least + part, most) for name, (least, most) in bounds.items()}
+
+    def usage_with(part: int) -> float:
+        return sum(min(limit, usage.get(name, 0)) for name, limit in limits_with(part).items())
+
+    parts = range(_STEP_MILLIS, min(pod_limit_millis(pod), BUSY_MILLIS) + _STEP_MILLIS, _STEP_MILLIS)
+    steps = bisect_right(parts, float(_remaining_millis(pod, exclusive)), key=usage_with)
+    return limits_with(steps * _STEP_MILLIS)
+
+
+def describe_lowered_limits(pod: Pod, exclusive: Collection[str], lowered: Mapping[str, int]) -> str:
+    """Name the containers whose limit is below the kubelet's; "" if there is none."""
+    texts = []
+    for container in pod.containers:
+        usual = kubelet_limit_millis(pod, container)
+        if (limit := shared_limit_millis(pod, exclusive, container, lowered)) < usual:
+            texts.append(f"{container.name} {_format_millis(limit)} instead of {_format_millis(usual)}")
+    return ", ".join(texts)
+
+
+def find_limit_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess | None:
+    """Return how the pod can exceed its pod-level CPU limit once its quota is removed; None if it cannot."""
+    pod_limit = pod_limit_millis(pod)
+    if not pod_limit or not needs_no_pod_quota(pod, exclusive):
+        return None
+
+    def sum_limits_if_busy(containers: Sequence[Container]) -> int:
+        lowered = _divide_rest(pod, exclusive, {container.name: BUSY_MILLIS for container in containers})
+        return sum(shared_limit_millis(pod, exclusive, container, lowered) for container in containers)
+
+    if sum_limits_if_busy(_list_lasting_containers(pod)) > pod_limit:
+        return _describe_lasting_excess(pod, exclusive)
+    sidecars = []
+    for container in pod.containers:
+        if container.kind is ContainerKind.SIDECAR:
+            sidecars.append(container)
+        elif container.kind is ContainerKind.INIT and sum_limits_if_busy([*sidecars, container]) > pod_limit:
+            return LimitExcess(
+                f"the pod can exceed its CPU limit of {_format_millis(pod_limit)} while init container {container.name} runs",
+                f"set CPU limits for it and for the sidecars before it that add up to at most {_format_millis(pod_limit)}",
+                is_lasting=False,
+            )
+    return None
+
+
+def _describe_lasting_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess:
+    pod_limit = pod_limit_millis(pod)
+    remaining = _remaining_millis(pod, exclusive)
+    shared = _list_shared_containers(pod, exclusive)
+    names = ", ".join(container.name for container in shared)
+    summary = f"the pod can exceed its CPU limit of {_format_millis(pod_limit)}"
+    own_limits = f"set CPU limits for {names} that add up to at most {_format_millis(remaining)}"
+    advice = "raise the CPU request and limit in spec.resources"
+    if has_claimed_cpu(pod):
+        message = f"{summary}: it has CPU from a resource claim, so the quotas of {names} are not lowered"
+        advice = f"set CPU limits for {names}, and {advice}" if remaining < _sum_lowest_limits(shared) else own_limits
+        return LimitExcess(message, advice, is_lasting=True)
+    rest = f"only {_format_millis(remaining)}" if remaining > 0 else "nothing"
+    message = f"{summary}: its exclusive CPUs leave {rest} for {names}, but no quota is lowered below one CPU"
+    needed = pod_limit - remaining + sum(_least_share_millis(pod, container) for container in shared)
+    advice += f" to {_format_millis(needed)}"
+    if remaining >= _sum_lowest_limits(shared):
+        advice += f", or {own_limits}"
+    return LimitExcess(message, advice, is_lasting=True)
+
+
+def _least_share_millis(pod: Pod, container: Container) -> int:
+    """Return the lowest limit that a shared container may get: its request or one CPU, unless the kubelet's limit is lower."""
+    request = _cpu_millis(container.resources.requests)
+    return min(max(request, LOWEST_SHARE_MILLIS), kubelet_limit_millis(pod, container))
+
+
+def _sum_lowest_limits(containers: Sequence[Container]) -> int:
+    return sum(max(_cpu_millis(container.resources.requests), _LOWEST_LIMIT_MILLIS) for container in containers)
+
+
+def _remaining_millis(pod: Pod, exclusive: Collection[str]) -> int:
+    """Return the pod-level limit minus the limits of the exclusive sidecars and app containers.
+
+    A container can have more or fewer CPUs than its limit after a resize, but its quota then holds it to that limit.
+    """
+    remaining = pod_limit_millis(pod)
+    for container in _list_lasting_containers(pod):
+        if container.name in exclusive:
+            remaining -= kubelet_limit_millis(pod, container)
+    return remaining
+
+
+def _list_lasting_containers(pod: Pod) -> list[Container]:
+    return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
+
+
+def _list_shared_containers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
+    return [container for container in _list_lasting_containers(pod) if container.name not in exclusive]
+
+
+def _cpu_millis(resources: ResourceList) -> int:
+    return resources[CPU].milli_value() if CPU in resources else 0
+
+
+def _format_millis(millis: int) -> str:
+    return str(Quantity.of(Fraction(millis, 1000)))

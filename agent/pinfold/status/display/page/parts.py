@@ -1,0 +1,86 @@
+"""The HTML elements and attributes that several sections of the status page use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.status_keys import NUMAEntry, PodEntry, PodIdentity, PodNote, get_note
+from pinfold.model.text.kubelet_texts import write_sentences
+from pinfold.model.text.plurals import replace_cores_with_cpus
+from pinfold.status.display.interference import has_interference
+from pinfold.support.display.html_text import query_value, safe
+from pinfold.support.display.table import POD_MARKS
+
+# a pod's status omits the last two keys if they are empty
+PAGE_MARKS: Mapping[PodNote, str] = {
+    **POD_MARKS,
+    "unmetPreferences": "preferences not met",
+    "memoryNotPinned": "memory not pinned",
+}
+_MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
+
+
+def format_pod_name(pod: PodIdentity) -> str:
+    """Return the pod's "namespace/name"."""
+    return f"{pod['namespace']}/{pod['name']}"
+
+
+def get_exclusive_cpus(pod: PodEntry) -> CPUSet:
+    """Return the CPUs that are allocated exclusively to a pod or its containers."""
+    if pod["cpus"]:
+        return CPUSet.parse(pod["cpus"])
+    mask = 0
+    for container in pod["containers"]:
+        mask |= CPUSet.parse(container["cpus"]).mask if container["isolation"] != "host" else 0
+    return CPUSet(mask)
+
+
+def get_free_amount(numa_node: NUMAEntry, resource: str) -> int:
+    """Return the free CPUs or bytes of an entry of `numa` in the status."""
+    if resource == "cpu":
+        return len(CPUSet.parse(numa_node["shared"]) | CPUSet.parse(numa_node["freeIsolated"]))
+    return sum(table["free"] for table in numa_node["memory"] if table["type"] == resource)
+
+
+def truncate_message(text: str) -> str:
+    """Return a message in the page's words and units, and cut it off if it is too long."""
+    text = replace_cores_with_cpus(write_sentences(text))
+    return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
+
+
+def render_hint(hint: str) -> str:
+    """Render a hint as a labeled paragraph, or "" if there is none."""
+    return f'<p class="wrap"><b>Hint:</b> {safe(truncate_message(hint))}</p>' if hint else ""
+
+
+def render_color_swatch(classes: str) -> str:
+    """Render a small square in the colors of these CSS classes."""
+    return (
+        '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
+        f'<rect class="{safe(classes)}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'
+    )
+
+
+def render_explain_link(pod: PodIdentity, text: str) -> str:
+    """Render a link to the pod's explanation page."""
+    return f'<a href="explain?{safe("pod=" + query_value(format_pod_name(pod)))}">{text}</a>'
+
+
+def render_highlight_attributes(key: str, cpus: CPUSet) -> str:
+    """Return the HTML attributes that let the page's script highlight these CPUs on hover or keyboard focus."""
+    return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
+
+
+def render_search_attributes(pod: PodEntry, *extra_keywords: str) -> str:
+    """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
+    containers = [container["name"] for container in pod["containers"]]
+    marks = [word for mark, word in PAGE_MARKS.items() if get_note(pod, mark)]
+    marks += ["disturbed"] if has_interference(pod) else []
+    return render_keywords(pod, [*containers, pod["qos"], pod["phase"], *marks, *extra_keywords])
+
+
+def render_keywords(pod: PodIdentity, keywords: Sequence[str]) -> str:
+    """Return the attributes by which the search box finds an admitted or rejected pod."""
+    text = " ".join([format_pod_name(pod), *keywords])
+    return f'data-pod="{safe(format_pod_name(pod))}" data-words="{safe(text.lower())}"'

@@ -1,0 +1,221 @@
+"""Replays `admission` records: sequences of pod admissions, pod removals and agent restarts on one node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from pinfold.checkpoints.formats.allocations import block_objects
+from pinfold.checkpoints.formats.state import decode_grants
+from pinfold.errors import BadInputError
+from pinfold.model.cpuset import CPUSet, node_ids
+from pinfold.model.devices import PodDevices
+from pinfold.model.pod import Pod
+from pinfold.model.quantity import Quantity
+from pinfold.model.state import EMPTY_STATE, Grants, PodRecord
+from pinfold.pods.formats.pods import decode_pod
+from pinfold.policies.admission.placements import placements
+from pinfold.policies.admission.pod import admit_pod
+from pinfold.policies.allocation.result import AdmissionResult
+from pinfold.policies.allocation.scopes import admit
+from pinfold.policies.allocation.shared_cpus import SpecialCPUs
+from pinfold.policies.grants import ResizeReservation, container_started, fresh, refit, remove
+from pinfold.policies.managers import Managers
+from pinfold.policies.node_fit import NodeCapacity, PodAmounts
+from pinfold.policies.pods.qos import pod_qos
+from pinfold.policies.topologymanager.devices import device_hints
+from pinfold.reconcile.records.decisions import decode_devices, decode_reservations
+from pinfold.reconcile.records.node import cpu_facts, decode_config, encode_grants, start_or_error
+from pinfold.tools.replay.runner import Context, JSONObject
+from pinfold.topology.machine import Machine
+
+_NOT_STARTED_OUTCOME = {
+    "admitted": False,
+    "reason": "NotStarted",
+    "message": "the agent did not start with this configuration",
+}
+
+
+@dataclass(slots=True)
+class _SimulatedNode:
+    """The state of the simulated node during a replay."""
+
+    machine: Machine
+    config: dict[str, Any]
+    managers: Managers
+    grants: Grants
+    down: bool = False  # the last start failed
+    pods: dict[str, Pod] = field(default_factory=dict)  # running pods, in admission order
+    fit: NodeCapacity | None = None  # the node's capacity; None skips the node fit check
+    records: dict[str, PodRecord] = field(default_factory=dict)  # cached records of `pods`
+    amounts: PodAmounts = field(default_factory=PodAmounts)
+    reserved: tuple[ResizeReservation, ...] = ()  # for the current operation
+
+
+def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
+    """Replay an `admission` record, and return the node's initial state (`init`) and the outcome of each operation.
+
+    A record that the daemon wrote starts from a saved state: either its own `before` field, or the final state of
+    the record that its `follows` field names.
+
+    If the configuration is invalid, the result has an `error` field and no outcomes.
+    """
+    if "follows" in record_input:
+        return _replay_from_previous_state(record_input, context)
+    machine = context.machine(record_input["topology"])
+    config = dict(record_input["config"])
+    if "before" not in record_input:  # only the daemon's records say which rules their release had
+        config.setdefault("reorders_init_containers", True)
+        config.setdefault("discounts_reserved_cpus", True)
+    managers, error = start_or_error(machine, decode_config(config))
+    if managers is None:
+        return {"init": error, "ops": [{} for _ in record_input["ops"]], **error}
+    node = _SimulatedNode(machine, config, managers, fresh(managers))
+    if "before" in record_input:
+        _load_initial_state(node, record_input)
+        context.last = (context.current, node)
+    numa_cpus = {str(numa): str(CPUSet(mask)) for numa, mask in machine.topology.numa_masks.items()}
+    init = {**cpu_facts(managers), "numa_cpus": numa_cpus, "state": encode_grants(node.grants)}
+    return {"init": init, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
+
+
+def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
+    before, amounts = record_input["before"], record_input["node"]
+    grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
+    if grants != Grants():  # a node's first state is recorded before its pools are set up
+        node.grants = grants
+    node.pods = {pod.uid: pod for pod in map(decode_pod, before["pods"])}
+    capacity, allocatable = (
+        {name: Quantity.parse(text) for name, text in amounts[key].items()} for key in ("capacity", "allocatable")
+    )
+    node.fit = NodeCapacity(capacity, allocatable)
+
+
+def _replay_from_previous_state(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
+    if context.last is None or context.last[0] != record_input["follows"]:
+        raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
+    node: _SimulatedNode = context.last[1]
+    context.last = (context.current, node)
+    return {"init": {}, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
+
+
+def _replay_operation(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
+    if op["op"] == "restart":
+        return _replay_restart(node, op)
+    if node.down and op["op"] == "admit":
+        return dict(_NOT_STARTED_OUTCOME)
+    match op["op"]:
+        case "admit":
+            # no defaults are applied: the kubelet also uses pods as it receives them
+            return {**_replay_admit(node, op), "state": encode_grants(node.grants)}
+        case "remove":
+            _remove_pods(node, [op["uid"]])
+        case "start":
+            if op["uid"] in node.pods:
+                node.grants = container_started(node.grants, node.pods[op["uid"]], op["container"])
+        case "reconcile":
+            pass  # a replay leaves no stale state to clean up
+        case other:
+            raise ValueError(f"unknown op {other!r}")
+    if node.down:  # the state is reported after the next successful start
+        return {}
+    return {"state": encode_grants(node.grants)}
+
+
+def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
+    """Replay one recorded pod admission, and return its outcome.
+
+    An operation with `placed: true` retries the allocation for a pod that is already running. That pod is first
+    removed from the simulated node, and then admitted like a new pod.
+    """
+    pod = decode_pod(op["pod"])
+    devices = decode_devices(op["devices"], "devices") if "devices" in op else None
+    node.reserved = decode_reservations(op.get("reserved", []), "reserved")
+    if op.get("placed"):
+        node.pods.pop(pod.uid, None)
+    outcome = _admit_simulated_pod(node, pod, devices, kubelet_admitted=bool(op.get("second")))
+    return {**outcome, "claimedDevices": op["claimedDevices"]} if "claimedDevices" in op else outcome
+
+
+def _admit_simulated_pod(
+    node: _SimulatedNode, pod: Pod, devices: PodDevices | None = None, *, kubelet_admitted: bool = False
+) -> dict[str, Any]:
+    if pod.uid in node.pods:  # a running pod's allocation is unchanged
+        return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid])}
+    if node.fit is not None:
+        verdict = _admit_with_capacity_check(node, node.fit, pod, devices, kubelet_admitted=kubelet_admitted)
+    else:
+        hints = device_hints(node.machine.numa_mask, devices, last=node.machine.incomplete_nodes)
+        verdict = admit(node.managers, node.grants, pod, hints)
+    if not verdict.admitted:
+        if kubelet_admitted:
+            node.pods[pod.uid] = pod  # the kubelet still runs it, without an exclusive allocation
+        return {"admitted": False, "reason": verdict.reason, "message": verdict.message.removesuffix(verdict.held_by)}
+    node.grants = verdict.grants
+    node.pods[pod.uid] = pod
+    return {"admitted": True, "pod": _encode_pod_outcome(node, pod)}
+
+
+def _admit_with_capacity_check(
+    node: _SimulatedNode, capacity: NodeCapacity, pod: Pod, devices: PodDevices | None, *, kubelet_admitted: bool
+) -> AdmissionResult:
+    """Admit a pod as the daemon does, including the check against the node's allocatable resources.
+
+    kubelet_admitted: whether a kubelet has already admitted the pod. If so, the allocatable resources are not checked.
+    """
+    known = node.records
+    node.records = {
+        uid: known[uid] if uid in known and known[uid].pod is each else PodRecord(each)
+        for uid, each in node.pods.items()
+    }
+    state = replace(EMPTY_STATE, grants=node.grants, pods=node.records)
+    fit = None if kubelet_admitted else capacity
+    return admit_pod(node.managers, fit, state, pod, devices=devices, amounts=node.amounts, reserved=node.reserved)
+
+
+def _replay_restart(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
+    node.config.update(op.get("config") or {})
+    managers, error = start_or_error(node.machine, decode_config(node.config))
+    node.down = managers is None
+    if managers is None:
+        _remove_pods(node, op.get("drop") or [])
+        return {"boot": error, "readmitted": []}
+    node.managers = managers
+    node.grants = refit(managers, node.grants)
+    gone = op.get("drop") or []
+    running = [pod for uid, pod in node.pods.items() if uid not in gone]
+    readmitted = [_admit_simulated_pod(node, pod) for pod in running] if op.get("readmit") else []
+    _remove_pods(node, gone)  # last, because the agent learns of terminated pods only when its sources respond
+    return {"boot": {}, "readmitted": readmitted, "state": encode_grants(node.grants)}
+
+
+def _remove_pods(node: _SimulatedNode, uids: Sequence[str]) -> None:
+    for uid in uids:
+        node.grants = remove(node.managers, node.grants, uid)
+        node.pods.pop(uid, None)
+
+
+def _encode_pod_outcome(node: _SimulatedNode, pod: Pod) -> dict[str, Any]:
+    grants, gates = node.grants, node.managers.gates
+    kinds = {container.name: str(container.kind) for container in pod.containers}
+    containers = [
+        {
+            "name": placed.container,
+            "kind": kinds[placed.container],
+            "assigned_cpus": None if placed.assigned is None else str(placed.assigned),
+            "run_cpus": str(placed.cpus),
+            "isolation": str(placed.isolation),
+            "quota_disabled": placed.quota_disabled,
+            "memory": block_objects(placed.memory) or None,
+            "run_mems": None if placed.mems is None else list(node_ids(placed.mems)),
+        }
+        for placed in placements(grants, pod, gates, SpecialCPUs.of(node.managers))
+    ]
+    pod_cpus = grants.cpu.pod_entries.get(pod.uid)
+    return {
+        "qos": str(pod_qos(pod, pod_level_resources=gates.pod_level_resources)),
+        "containers": containers,
+        "pod_cpus": None if pod_cpus is None else str(pod_cpus),
+        "pod_memory": block_objects(grants.memory.pod_entries.get(pod.uid, ())) or None,
+    }

@@ -1,0 +1,269 @@
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from pinfold.enforcement.rules.verification import NodeVerification
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Pod
+from pinfold.policies.managers import ManagerConfig, start
+from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
+from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
+from pinfold.status.display.page.style import STYLE
+from pinfold.status.formats.encoding import encode_status
+from pinfold.status.node_view import NodeView
+from pinfold.support.display.html_text import query_value, safe
+from pinfold.topology.discovery import policy_machine
+from pinfold.topology.display.svg import HUES, OWNER_LOOKS, owner_fills
+from pinfold.topology.sysfs.reader import read_topology
+from tests.harness.agents import TWO_SOCKETS
+from tests.harness.html_outline import Outline
+from tests.harness.nodes import GIB, PODS_ON, named, node
+from tests.harness.pods import app, sized
+from tests.policies.cpu_machines import regular
+from tests.status.views import empty_view, exclusive, shared, with_pods
+
+MACHINE = read_topology(TWO_SOCKETS)
+
+
+def two_sockets(*, scope: str = "pod") -> NodeView:
+    config = ManagerConfig(
+        cpu_policy="static",
+        reserved_cpus=CPUSet.of([0]),
+        memory_policy="Static",
+        reserved_memory={0: {"memory": GIB}},
+        topology_policy="best-effort",
+        topology_scope=scope,
+        feature_gates=PODS_ON,
+    )
+    return empty_view(start(policy_machine(MACHINE), config))
+
+
+def body(view: NodeView) -> str:
+    owners = cpu_owners(view.state, view.managers)
+    return render_body(PageContent(view.status(), MACHINE, owners, pod_colours(view.state), view.state.pods))
+
+
+def pod_level(name: str) -> Pod:
+    own = "cpu=4 memory=1Gi"
+    return named(
+        name, app(own, own, name="trainer"), app(name="helper"), resources=sized("cpu=8 memory=2Gi", "cpu=8 memory=2Gi")
+    )
+
+
+def test_cpus_are_colored_by_owner() -> None:
+    view = with_pods(two_sockets(), exclusive("db", 4), pod_level("ml"), shared("web"))
+    found = Outline(body(view))
+    classes = {int(a["data-cpu"]): a["class"].split()[1:] for tag, a in found.elements if "data-cpu" in a}
+    colors = pod_colours(view.state)
+    own = {cpu for cpu, names in classes.items() if names == [colors["db"]]}
+    assert CPUSet.of(own) == view.state.grants.cpu.entries["db"]["main"]
+    pooled = CPUSet.of(cpu for cpu, names in classes.items() if names == [colors["ml"], "pooled"])
+    slice_ = CPUSet.of(cpu for cpu, names in classes.items() if names == [colors["ml"]])
+    assert slice_ == view.state.grants.cpu.entries["ml"]["trainer"]
+    assert slice_ | pooled == view.state.grants.cpu.pod_entries["ml"]
+    assert [cpu for cpu, names in classes.items() if names == ["reserved"]] == [0]
+    assert CPUSet.of(cpu for cpu, names in classes.items() if names == ["shared"]) == CPUSet.of(
+        cpu for cpu in view.state.grants.cpu.default if cpu
+    )
+
+
+def test_every_used_color_has_legend_entry_and_css_rule() -> None:
+    view = with_pods(two_sockets(), *(exclusive(f"p{n}", 2) for n in range(9)), pod_level("ml"))
+    text = body(view)
+    legend = text[text.index('class="legend"') : text.index('class="machine"')]
+    used = {name for _, names in re.findall(r'class="(cpu) ([^"]+)"', text) for name in names.split()}
+    for name in used:
+        assert name in legend
+        assert f".swatch .{name}" in STYLE
+
+
+def test_eight_pods_get_eight_distinct_colors() -> None:
+    view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(8)))
+    assert len(set(pod_colours(view.state).values())) == 8
+
+
+def test_pod_colors_stay_distinguishable_when_hues_are_reused() -> None:
+    view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(31)))
+    classes = list(pod_colours(view.state).values())
+    assert len(set(classes)) == len(classes) == 31
+    hues = [int(name.removeprefix("owner-")) % HUES for name in classes]
+    assert all(len(set(hues[start : start + HUES])) == len(hues[start : start + HUES]) for start in range(0, 31, HUES))
+
+
+def test_every_owner_style_is_distinct() -> None:
+    light = owner_fills(".x").partition("@media")[0]
+    looks: dict[str, str] = {}
+    for selectors, rule in re.findall(r"([^{}]+)\{([^{}]*)\}", light):
+        for selector in selectors.split(","):
+            looks[selector] = looks.get(selector, "") + rule
+    owners = {selector: look for selector, look in looks.items() if ".owner-" in selector}
+    assert len(owners) == len(set(owners.values())) == OWNER_LOOKS
+    assert all("fill:" in look for look in owners.values())
+
+
+def test_rejection_shows_requested_free_and_allocated_resources() -> None:
+    view = with_pods(two_sockets(), exclusive("a", 14), exclusive("b", 12), exclusive("late", 9))
+    text = Outline(body(view)).text
+    assert "Rejected pods (1)" in text
+    assert "needs 9 exclusive CPUs; 5 are free" in text
+    second = text[text.index("NUMA node 1") :]
+    assert "default/b" in second[: second.index("shared pool (free)")]
+
+
+def test_rejections_are_compact() -> None:
+    view = empty_view(node(regular(64, sockets=2, numa=8), topology_policy="single-numa-node"))
+    html = body_without_map(with_pods(view, *(exclusive(f"big-{number}", 9) for number in range(5))))
+    section = html[html.index("Rejected pods (5)") :].partition("</section>")[0]
+    assert section.count("8 on NUMA 7") == 5, "each message stays available"
+    expanded = Outline(
+        re.sub(r"<details.*?</details>", "", section.partition('<details id="more-rejections">')[0])
+    ).text
+    assert expanded.count("needs 9 exclusive CPUs") == 3
+
+
+def body_without_map(view: NodeView) -> str:
+    return render_body(PageContent(view.status(), None, {}, {}, view.state.pods))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "change"),
+    [
+        ([("cpu=1", "cpu=2"), ("cpu=1", "cpu=3")], "main: cpu limit 2 → 3"),
+        (
+            [("cpu=1 memory=1Gi", "memory=1Gi"), ("cpu=2 memory=2Gi", "memory=2Gi")],
+            "cpu request 1 → 2, memory 1 GiB → 2 GiB",
+        ),
+        ([("memory=6100Mi", ""), ("memory=6110Mi", "")], "main: memory request 6100 MiB → 6110 MiB"),
+        ([("cpu=1", ""), ("cpu=2", ""), ("cpu=2000", "")], "main: cpu request 1 → 2 → 2k"),
+    ],
+)
+def test_active_resize_shows_old_and_new_size(sizes: list[tuple[str, str]], change: str) -> None:
+    view = empty_view()
+    for requests, limits in sizes:
+        view = with_pods(view, named("db", app(requests, limits, name="main"), app(name="idle")))
+    text = Outline(body_without_map(view)).text.partition("Active resizes (1)")[2].partition("Pinned pods")[0]
+    assert change in text
+    assert "idle" not in text
+
+
+def test_unmet_preferences_are_a_mark_like_the_others() -> None:
+    status = with_pods(two_sockets(), exclusive("a", 2), exclusive("b", 2)).status()
+    status["pods"][1] = {**status["pods"][1], "unmetPreferences": "no <b>free core"}
+    html = render_body(PageContent(status, None, {}, {}))
+    page = Outline(html)
+    assert pod_rows(html) == ["default/b", "default/a"]
+    assert "Warnings preferences not met default/b : no <b>free core" in page.text
+    assert [each["class"] for _, each in page.elements if each.get("title") == "no <b>free core"] == ["pill warn"]
+    assert ["preferences not met" in each["data-words"] for _, each in page.elements if "data-words" in each] == [
+        True,
+        False,
+    ]
+
+
+def pod_rows(html: str) -> list[str]:
+    return [a["data-pod"] for tag, a in Outline(html).elements if tag == "tr" and "data-pod" in a]
+
+
+def test_pinned_pods_come_first_with_one_row_each_and_shared_pods_are_collapsed() -> None:
+    html = body(with_pods(two_sockets(), shared("a-web"), pod_level("ml"), exclusive("db", 2)))
+    pinned, _, collapsed = html.partition('<details id="shared-pods">')
+    assert pod_rows(pinned) == ["default/db", "default/ml"]
+    assert pod_rows(collapsed) == ["default/a-web"]
+    assert "Warnings" not in html
+    assert "recreate" not in html
+
+
+def test_node_without_enforcement_says_so_once_and_has_no_unknown_badge() -> None:
+    view = with_pods(two_sockets(), exclusive("db", 2), shared("web"))
+    status = encode_status(
+        view.state,
+        view.managers,
+        {},
+        [],
+        ready=True,
+        verification=NodeVerification(disabled="enforcement.backend is none"),
+    )
+    html = render_body(PageContent(status, MACHINE, cpu_owners(view.state, view.managers), pod_colours(view.state)))
+    assert "Not enforced: no pod is pinned: enforcement.backend is none" in Outline(html).text
+    assert "unknown" not in html
+    assert 'class="doubt"' not in html
+
+
+def test_every_warning_badge_has_its_reason_and_pods_with_one_reason_share_a_line() -> None:
+    view = with_pods(two_sockets(), exclusive("a", 2), exclusive("b", 2), exclusive("c", 2))
+    status = view.status()
+    for pod in status["pods"][1:]:
+        pod["unverified"] = "the runtime does not respond"
+    html = render_body(PageContent(status, None, {}, {}))
+    assert "unverified default/b , default/c : the runtime does not respond" in Outline(html).text
+    assert pod_rows(html) == ["default/b", "default/c", "default/a"]
+
+
+def test_page_is_well_formed_and_works_without_javascript() -> None:
+    view = with_pods(two_sockets(), exclusive("a", 2), pod_level("ml"), exclusive("late", 40))
+    page = render_page("node-1", body(view), "t")
+    found = Outline(page)
+    assert (found.wrong, found.open) == ([], [])
+    assert ("meta", {"http-equiv": "refresh", "content": "10"}) in found.elements
+    names = [tag for tag, _ in found.elements]
+    assert names.count("main") == names.count("h1") == 1
+    sources = [a[key] for _, a in found.elements for key in ("src", "href", "action", "data") if key in a]
+    assert all(not re.match(r"(?i)(https?:)?//", source) for source in sources), "no external resources"
+    assert not any(name.startswith("on") for _, a in found.elements for name in a), "no handlers in attributes"
+
+
+def test_content_security_policy_allows_only_inline_script() -> None:
+    script = render_page("n", "", "t").partition("<script>")[2].partition("</script>")[0]
+    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
+    policy = HEADERS["Content-Security-Policy"]
+    assert f"script-src 'sha256-{digest}';" in policy
+    assert "default-src 'none'" in policy
+
+
+def test_cpu_elements_are_keyboard_focusable() -> None:
+    found = Outline(body(with_pods(two_sockets(), exclusive("a", 2), pod_level("ml"))))
+    holders = [a for _, a in found.elements if "data-cpus" in a]
+    assert all(a["tabindex"] == "0" and CPUSet.parse(a["data-cpus"]) for a in holders)
+    keys = [a["data-key"] for a in holders]
+    assert len(set(keys)) == len(keys)
+
+
+@given(st.text(st.characters(), max_size=60))
+def test_pod_names_are_escaped(name: str) -> None:
+    view = two_sockets()
+    hostile = Pod(f"u{name}", f"a-name-that-is-cut{name}", f"s{name}", exclusive("x", 2).containers)
+    view = with_pods(view, hostile, Pod("late", f"late{name}", "d", exclusive("x", 50).containers))
+    status = view.status()
+    status["problems"], status["drift"] = [name], [name]
+    calm = with_pods(
+        two_sockets(), exclusive("a-name-that-is-cut", 2), Pod("late", "late", "d", exclusive("x", 50).containers)
+    )
+    calm_status = calm.status()
+    calm_status["problems"], calm_status["drift"] = ["-"], ["-"]
+    shapes = []
+    for each, said in ((view, status), (calm, calm_status)):
+        owners = cpu_owners(each.state, each.managers)
+        found = Outline(render_body(PageContent(said, None, owners, pod_colours(each.state))))
+        assert (found.wrong, found.open) == ([], [])
+        shapes.append([(tag, sorted(attributes)) for tag, attributes in found.elements])
+    assert shapes[0] == shapes[1], "pod names do not change the HTML structure"
+
+
+@given(st.text(st.characters()))
+def test_escaped_text_has_no_markup_or_control_characters(text: str) -> None:
+    shown = safe(text)
+    assert not set(shown) & set("<>\"'\n\t\x00\x1b\u202e\u2066")
+    assert shown.encode().decode() == shown
+    assert re.fullmatch(r"[A-Za-z0-9._~%-]*", query_value(text))
+
+
+def test_explanation_page_preserves_lines_and_escapes_text() -> None:
+    page = render_explanation("n", "<b>", "first\n  <script>second")
+    assert "first\n  &lt;script&gt;second" in page
+    assert "<b>" not in page.replace("<body>", "")

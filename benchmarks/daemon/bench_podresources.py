@@ -30,10 +30,10 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.http2_load import LoadClient, measure, time_paced_call
 from benchmarks.harness.row import Reference, Row
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import ContainerView, PodResourcesView, PodView
 from pinfold.model.state import MemoryBlock
 from pinfold.podresources.encoding import AnswersEncoder, encode_allocatable, encode_get
 from pinfold.podresources.server import Endpoint, PodResourcesServer
+from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess
 

@@ -24,11 +24,12 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, Managers, start
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import Machine, RawCPU, discover
 from tests.harness.nodes import GIB, named
 from tests.harness.pods import guaranteed

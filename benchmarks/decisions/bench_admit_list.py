@@ -11,9 +11,10 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row
 from pinfold.model.state import EMPTY_STATE
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named
 from tests.harness.pods import app, guaranteed
 

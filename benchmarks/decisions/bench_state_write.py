@@ -21,9 +21,10 @@ from benchmarks.harness.row import Row, Target
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.store import StateStore
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 

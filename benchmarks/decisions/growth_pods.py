@@ -20,15 +20,16 @@ from benchmarks.harness.figure import Figure, Scale, least_cpu, repeated
 from benchmarks.harness.http2_load import measure
 from benchmarks.harness.problems import WrongResultError
 from pinfold.checkpoints.store import StateStore
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.state import Epoch, State
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import Occupancy
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import PodAmounts
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.agents import Agent
 
 SIZES = (10, 30, 100, 300, 1000)

@@ -28,6 +28,7 @@ from pinfold.model.cgroup_settings import Observed
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import MEMORY
 from pinfold.model.state import EMPTY_STATE, ResizeState, State, nodes_of
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.sources.listed_pods import _to_desired_pod
 from pinfold.policies.grants import fresh
@@ -35,7 +36,7 @@ from pinfold.policies.memorymanager.shortage import CALM_SAMPLES, ByNode, Pool, 
 from pinfold.policies.node_fit import PodAmounts
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.holding import WAIT, container_start_delay_reason
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.steady import UnchangedPodTracker
 from pinfold.topology.machine import Machine
 from tests.docs.pages import ROOT, fenced

@@ -12,7 +12,6 @@ from random import Random
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row
-from pinfold.model.queue import UNLIMITED, Queue, ResourceQuantities
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import summed
 from pinfold.parts.queues.rules.tree import build
@@ -20,6 +19,7 @@ from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.room import JobPod
 from pinfold.parts.queues.simulator.simulation import simulate
 from pinfold.parts.queues.simulator.snapshot import free_room
+from pinfold.parts.queues.values import UNLIMITED, Queue, ResourceQuantities
 
 
 def rows(scale: Scale) -> Iterator[Row]:

@@ -25,7 +25,7 @@ from itertools import count, cycle
 
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import QUEUE_LABEL, UNLIMITED, ClusterNode, PodGroup, Queue, QueueShare, ResourceQuantities
+from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.state import Epoch
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.accounting.known_objects import compare as compare_objects
@@ -43,6 +43,7 @@ from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, 
 from pinfold.parts.queues.rules.resize_admission import CPUMemory, ResizeOptions, decide_resize
 from pinfold.parts.queues.rules.tree import build
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import UNLIMITED, ClusterNode, PodGroup, Queue, QueueShare, ResourceQuantities
 from pinfold.pods.formats.pods import decode_pod
 from tests.parts.queues.rules.reference import reference_fair_shares, reference_reclaimable
 

@@ -25,9 +25,9 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
 from benchmarks.scheduling.placement.nodes import NodeSettings, SimulatedAgent
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.policies.allocation.scopes import admit
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.support.kube.access import AccessError, ConnectionSettings
 from pinfold.support.kube.client import HTTPClient
 from tests.harness.ports import reserve_port

@@ -46,12 +46,12 @@ from pinfold.daemon.publish.publisher import Publisher
 from pinfold.daemon.publish.report import Reporter
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.pod import Pod
 from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.podresources.encoding import Answers
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.metrics import NodeCollector, NodeMetricsInput
 from pinfold.status.node_service import NodeFeed
 from pinfold.status.node_view import NodeSnapshots

@@ -5,19 +5,20 @@ from __future__ import annotations
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, NodeVerification
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.state import Epoch, State
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.parts.queues.accountant.object_files import read_objects
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions
 from pinfold.parts.queues.accounting.ledger import LedgerOptions
 from pinfold.parts.queues.accounting.node_report import report_of_occupancy
 from pinfold.parts.queues.formats.queue_objects import decode_objects
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.status.node_view import NodeView
 from release.reference import ROOT
 

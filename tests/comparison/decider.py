@@ -18,14 +18,14 @@ from pinfold.daemon.decide.state import NodeRules, StateManager
 from pinfold.model.devices import NodeDevices
 from pinfold.model.quantity import Quantity
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.pods import decode_pod
 from pinfold.policies.managers import policy_in_force, start
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation
 from pinfold.reconcile.devices import misaligned
-from pinfold.reconcile.observation import DesiredPod, Observation
-from pinfold.reconcile.records.node import decode_config
-from pinfold.tools.replay.runner import decode_machine
+from pinfold.reconcile.observation import Observation
+from pinfold.reconcile.records.node import decode_config, decode_machine
 
 NO_DISK = SimpleNamespace(path=Path("/nonexistent/pinfold_state"), files=FileOps(), save=lambda state: None)
 

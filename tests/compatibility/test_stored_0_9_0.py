@@ -13,7 +13,7 @@ from pinfold.model.eviction import SavedUnit
 from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
 from pinfold.parts.teams.evictions import EvictionsFile
 from pinfold.pins.inhibitors import list_inhibitors
-from pinfold.reconcile.observation import DesiredPod
+from pinfold.pods.desired import DesiredPod
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
 from tests.harness.agents import running
 from tests.parts.teams.queued_host import QueuedHost, queue

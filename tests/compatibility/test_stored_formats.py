@@ -17,7 +17,7 @@ from pinfold.isolation.host_record import HostRecordFile
 from pinfold.isolation.rules.cpus import IsolationTarget, OriginalHostAffinities, SavedAffinity
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.devices import NodeDevices
-from pinfold.model.occupancy import STATUS_ANNOTATION, NodePolicies
+from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.state import Epoch, ResizeState
 from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs, encode_admission_inputs
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
@@ -32,6 +32,7 @@ from pinfold.occupancy.annotations.status import (
 from pinfold.occupancy.cluster.nodes import decode_published_topology
 from pinfold.occupancy.delivery.epoch import ReportEpoch
 from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.occupancy.rules.values import NodePolicies
 from pinfold.parts.queues.accountant.store import AccountantStore, JournalStatus
 from pinfold.parts.queues.accounting.ledger import Reservation
 from pinfold.parts.queues.accounting.node_report import decode_report, encode_report

@@ -23,9 +23,9 @@ from pinfold.parts.teams.access import QueueAccess
 from pinfold.parts.teams.reclaim import HostReclaim
 from pinfold.parts.teams.review import QueueReview
 from pinfold.pins.inhibitors import list_inhibitors, set_inhibitors
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
 from pinfold.reconcile.eviction import EvictionRule
-from pinfold.reconcile.observation import DesiredPod
 from tests.harness.agents import running
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed

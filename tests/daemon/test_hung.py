@@ -23,9 +23,9 @@ from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod, QOSClass
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.manifests import ManifestDirectory, ManifestListing
 from pinfold.pods.sources.source import SourceView
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2

@@ -12,7 +12,6 @@ import pytest
 
 from pinfold.checkpoints.formats import state as state_format
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import Passed, PassedDevices
 from pinfold.model.pod import add
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import PodRecord, State
@@ -20,7 +19,9 @@ from pinfold.occupancy.formats.node_resource_topology import PodFingerprintCache
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes, encode_occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.podresources.encoding import AnswersEncoder
+from pinfold.podresources.values import Passed, PassedDevices
 from pinfold.podresources.view import PodResourcesViewBuilder
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.policies.grants import fresh, refit, remove
 from pinfold.policies.managers import Managers
@@ -31,7 +32,7 @@ from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.reconcile.decide import decide, settle
 from pinfold.reconcile.desired import ending
 from pinfold.reconcile.events import PodEvents
-from pinfold.reconcile.observation import DesiredPod, Observation, Plan
+from pinfold.reconcile.observation import Observation, Plan
 from pinfold.reconcile.records.decisions import SnapshotEncoder, decision_record
 from pinfold.reconcile.steady import UnchangedPodTracker
 from tests.harness.states import EPOCH

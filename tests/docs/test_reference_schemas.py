@@ -12,10 +12,10 @@ from pydantic import ValidationError
 
 from pinfold.config.schema import Config
 from pinfold.model.devices import NodeDevices
-from pinfold.model.occupancy import Pinning
 from pinfold.model.state import PodProblem
 from pinfold.occupancy.formats.report import encode_changes, encode_occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.parts.queues.accounting.node_report import decode_report
 from pinfold.reconcile.queue_gate import describe_claim
 from release.reference.schema_rows import rows

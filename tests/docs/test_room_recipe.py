@@ -9,8 +9,8 @@ from itertools import product
 
 import pytest
 
-from pinfold.model.occupancy import Pinning
 from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.node_fit import OutOfResource, check_node_fit
 from tests.docs.room_recipe import find_room

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import PassedDevices, PodResourcesView
 from pinfold.model.pod import Pod
 from pinfold.model.state import Grants, PodRecord, State
+from pinfold.podresources.values import PassedDevices, PodResourcesView
 from pinfold.podresources.view import PodResourcesViewBuilder, Shape
 from tests.harness.states import EPOCH
 

@@ -7,10 +7,10 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.pod import Container, ContainerKind, Pod, ResourceRequirements
 from pinfold.model.quantity import Quantity
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.policies.managers import Managers
 from tests.harness.nodes import named
 from tests.harness.pods import app

@@ -25,9 +25,9 @@ from pinfold.enforcement.progress import Progress
 from pinfold.enforcement.target import EnforcementTarget
 from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.pod import QOSClass
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
 from pinfold.proto import nri_v1alpha1_pb2 as nri
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.series import Counters
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.servers.health import HealthChecks

@@ -14,10 +14,11 @@ from pinfold.daemon.initial_state import load_saved_state
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.adoption import Running
-from pinfold.reconcile.observation import Decision, DesiredPod, Observation
+from pinfold.reconcile.observation import Decision, Observation
 from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.policies.nodes import machine, managers, policy
 

@@ -7,7 +7,8 @@ from typing import Any
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodProblem, PodRecord, State
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.pods.desired import DesiredPod
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named
 from tests.harness.states import EPOCH
 

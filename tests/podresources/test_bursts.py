@@ -14,9 +14,9 @@ from typing import BinaryIO
 import grpc
 import pytest
 
-from pinfold.model.devices import PodView
 from pinfold.podresources.encoding import Answers, encode_get
 from pinfold.podresources.server import BOUNDS, RATE_LIMITED, Endpoint, PodResourcesServer
+from pinfold.podresources.values import PodView
 from pinfold.status import node_service
 from pinfold.status.node_service import NodeService
 from pinfold.status.node_view import NodeSnapshots

@@ -19,11 +19,11 @@ from click.testing import CliRunner
 from pinfold.commands.podresources import command
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import ContainerView, PodResourcesView, PodView
 from pinfold.model.state import MemoryBlock
 from pinfold.podresources.client import PodNotFoundError, PodResourcesCallError, PodResourcesConnectError
 from pinfold.podresources.encoding import Answers, AnswersEncoder
 from pinfold.podresources.server import Endpoint, PodResourcesServer, RateLimit
+from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess

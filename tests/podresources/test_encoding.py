@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from pinfold.checkpoints.formats.kubelet.cpu_manager import cpu_state, read_cpu_checkpoint
 from pinfold.checkpoints.formats.kubelet.memory_manager import memory_state, read_memory_checkpoint
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import ContainerView, PodResourcesView, PodView
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import Grants, MemoryBlock
 from pinfold.podresources.encoding import Answers, AnswersEncoder, encode_allocatable, encode_get
+from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.podresources.view import Shape
 from pinfold.pods.formats.pods import decode_pod
 from pinfold.proto import podresources_v1_pb2 as v1

@@ -13,9 +13,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from pinfold.model.devices import PodView
 from pinfold.podresources.encoding import Answers, encode_get
 from pinfold.podresources.server import BOUNDS, Endpoint, PodResourcesServer
+from pinfold.podresources.values import PodView
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess
 from tests.harness.waiting import wait_until

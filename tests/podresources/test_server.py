@@ -15,10 +15,10 @@ import grpc
 import pytest
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import ContainerView, PodResourcesView, PodView
 from pinfold.model.state import MemoryBlock
 from pinfold.podresources.encoding import Answers, AnswersEncoder
 from pinfold.podresources.server import KUBELET_LIMIT, Endpoint, PodResourcesServer, RateLimit
+from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.proto import podresources_v1alpha1_pb2 as v1alpha1
 from pinfold.proto.podresources_v1alpha1_pb2_grpc import PodResourcesListerStub as OldStub

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import PodView
 from pinfold.model.pod import Container, Pod, PodStatus
 from pinfold.model.state import Blocks, CPUState, Grants, MemoryBlock, MemoryState, MemoryTable, NUMANodeState
+from pinfold.podresources.values import PodView
 from pinfold.podresources.view import Shape
 from tests.harness.podresources import podresources_view
 from tests.harness.pods import app, guaranteed, init, pod, sidecar, sized

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from pinfold.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import capture_device_files, list_devices, locate_device
-from pinfold.reconcile.observation import DesiredPod
 from tests.harness.files import copy_fixture
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed

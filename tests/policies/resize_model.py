@@ -23,6 +23,7 @@ from pinfold.model.pod import ContainerKind
 from pinfold.model.state import ResizeState, State, nodes_of
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.occupancy.rules.shortage import find_shortages
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.available import available
 from pinfold.policies.cpumanager.static import numa_nodes_of
@@ -33,7 +34,7 @@ from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import Actuation
 from pinfold.policies.room import describe_blocking_pods, effective_reservations, free_for_new_pods
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.machines import read_machine
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import amounts, app, guaranteed, init, sized

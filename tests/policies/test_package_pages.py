@@ -9,9 +9,9 @@ import pytest
 
 import pinfold.policies.admission
 import pinfold.reconcile
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
-from pinfold.reconcile.observation import DesiredPod
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.policies.nodes import machine, managers, pod

@@ -15,6 +15,7 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import CPU_PREFERENCES, GRANTED_PREFERENCES, HIDE_HYPERTHREADS
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.resources import lint_pod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, policy_in_force, start
@@ -23,7 +24,7 @@ from pinfold.policies.preferences import describe_unmet
 from pinfold.policies.resize.state import Actuation
 from pinfold.reconcile.adoption import EffectiveCpuset, Running, recover
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.machines import read_machine
 from tests.harness.nodes import named

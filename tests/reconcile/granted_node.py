@@ -7,10 +7,11 @@ from dataclasses import replace
 from pinfold.enforcement.rules.intents import CgroupOptions, intent
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodProblem, Resize, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.events import PodEvents
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import cpus_of, named, node
 from tests.harness.pods import guaranteed
 from tests.harness.states import EPOCH

@@ -9,12 +9,13 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import DeviceNodes, NodeDevices
 from pinfold.model.pod import Pod
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.devices import AlignmentCache
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
+from pinfold.reconcile.observation import DecisionKind, Observation, Plan
 from pinfold.reconcile.records.decisions import decision_record, topology_record
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import Context, answers

@@ -32,11 +32,13 @@ from pinfold.daemon.decide.state import NodeRules, StateManager
 from pinfold.enforcement.target import compute_cgroup_intents
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet, node_ids, union
-from pinfold.model.devices import NodeDevices, PassedDevices, PodDevices
+from pinfold.model.devices import NodeDevices, PodDevices
 from pinfold.model.pod import CPU_PREFERENCES, ContainerKind
 from pinfold.model.state import FirstGrant, PodPhase, State
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.podresources.values import PassedDevices
 from pinfold.podresources.view import PodResourcesViewBuilder
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import ResizeReservation, fresh, without_reserved
 from pinfold.policies.managers import policy_in_force, start
@@ -44,7 +46,7 @@ from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import Actuation
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.devices import misaligned
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.steady import UnchangedPodTracker
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import GIB, machine, named

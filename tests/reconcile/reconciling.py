@@ -9,11 +9,12 @@ from typing import Any
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation, Plan, Refused
+from pinfold.reconcile.observation import Observation, Plan, Refused
 from tests.harness.nodes import cpus_of, named, node
 from tests.harness.pods import guaranteed
 from tests.policies.cpu_machines import regular

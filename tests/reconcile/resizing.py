@@ -9,12 +9,13 @@ from typing import Any
 from pinfold.model.pod import Container, Pod, PodCondition, ResourceRequirements
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation, conditions
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import Decision, DesiredPod, Observation, Refused
+from pinfold.reconcile.observation import Decision, Observation, Refused
 from pinfold.topology.machine import CPUTopology
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app

@@ -8,11 +8,12 @@ import pytest
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, Resize, ResizeState, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.resize.state import Actuation, effective_requests
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation
+from pinfold.reconcile.observation import Decision, DecisionKind, Observation
 from tests.harness.nodes import cpus_of, memory_of, named, node
 from tests.harness.pods import app, guaranteed, init, spelt
 from tests.harness.states import EPOCH

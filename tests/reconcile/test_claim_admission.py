@@ -14,10 +14,11 @@ from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import ContainerKind
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.model.state import nodes_of
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.devices import DEVICES_AWAITED, DEVICES_ELSEWHERE, DEVICES_UNKNOWN, misaligned
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.claims import DRIVER
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized

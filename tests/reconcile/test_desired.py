@@ -11,11 +11,12 @@ import pytest
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.desired import MissingPods, ending, with_uids
-from pinfold.reconcile.observation import DesiredPod, Observation, Plan
+from pinfold.reconcile.observation import Observation, Plan
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, guaranteed
 from tests.policies.cpu_machines import regular

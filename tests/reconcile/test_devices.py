@@ -10,6 +10,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices, PodDevices
 from pinfold.model.pod import Container, Pod
 from pinfold.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodPhase, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.devices import (
     DEVICES_AWAITED,
@@ -19,7 +20,7 @@ from pinfold.reconcile.devices import (
     misaligned,
 )
 from pinfold.reconcile.events import PodEvents, device_events
-from pinfold.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation
+from pinfold.reconcile.observation import Decision, DecisionKind, Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, init
 from tests.harness.states import EPOCH

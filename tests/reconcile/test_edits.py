@@ -8,9 +8,9 @@ import pytest
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, PodPhase, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.reconcile.edits import keep_running
-from pinfold.reconcile.observation import DesiredPod
 from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed
 from tests.policies.cpu_machines import regular

@@ -9,8 +9,9 @@ import pytest
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, PodProblem, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.eviction import kept, next_eviction, waiting_since
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.unplaced_pods import FULL, node, pod
 
 COMPLETES = "the pod runs to completion, and an eviction would count as its failure"

@@ -16,6 +16,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices, PodDevices
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.model.state import PodProblem, State, nodes_of
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation import device_causes
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
@@ -24,7 +25,7 @@ from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile import devices as device_marks
 from pinfold.reconcile import steps
 from pinfold.reconcile.devices import find_unpinned_cpus
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.harness.states import EPOCH

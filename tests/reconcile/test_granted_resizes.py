@@ -9,9 +9,10 @@ import pytest
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import PodProblem, Resize, ResizeState
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.available import available
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.tokens.cpu_tokens import free_cpus
 from tests.harness.machines import read_machine
 from tests.harness.nodes import PODS_ON, memory_of, named

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.holding import container_start_delay_reason
-from pinfold.reconcile.observation import DesiredPod
 from tests.policies.nodes import machine, managers, pod
 
 

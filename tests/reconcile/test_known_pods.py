@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pinfold.model.state import PodPhase
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.decide import decide, start_container
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation
+from pinfold.reconcile.observation import DecisionKind, Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed
 from tests.policies.cpu_machines import regular

@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.pod import ContainerStatus, Pod, PodStatus
 from pinfold.model.quantity import Quantity
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.grants import fresh, refit
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
 from tests.policies.cpu_machines import regular

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed
 from tests.harness.states import EPOCH

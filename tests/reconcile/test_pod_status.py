@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from pinfold.model.state import Resize, ResizeState
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.policies.resize.state import as_status, effective_container_requests, effective_requests
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.tools.doctor.redaction import Redaction
 from tests.harness import nodes
 from tests.harness.pods import sized, spelt

@@ -12,12 +12,13 @@ from pinfold.explain.display.explanation import Explanation, explain_each
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, ResizeState, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
 from tests.policies.cpu_machines import regular

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from pinfold.model.occupancy import PodOccupancy
 from pinfold.model.quantity import Quantity
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import PodOccupancy
 from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.policies.node_fit import NodeCapacity
 from tests.harness.nodes import node

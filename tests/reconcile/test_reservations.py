@@ -9,10 +9,11 @@ import pytest
 
 from pinfold.commands.status import format_node_status
 from pinfold.model.state import Resize, ResizeState, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.room import effective_reservations
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.status.formats.encoding import encode_status
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sized

@@ -10,8 +10,9 @@ import pytest
 from pinfold.checkpoints.formats import state as state_file
 from pinfold.model.state import PodPhase, PodRecord, Resize, ResizeState
 from pinfold.occupancy.rules.shortage import find_shortages
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation
+from pinfold.reconcile.observation import DecisionKind, Observation
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.reconcile.gpu_server import Server

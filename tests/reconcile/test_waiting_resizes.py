@@ -7,8 +7,9 @@ from typing import Any
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import ResizeState
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized
 from tests.policies.cpu_machines import regular

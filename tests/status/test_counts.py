@@ -6,11 +6,12 @@ import pytest
 
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.status.counts import count_decision
 from pinfold.status.series import Counters
 from tests.harness.nodes import named, node

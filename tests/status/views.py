@@ -7,11 +7,12 @@ from dataclasses import replace
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, PolicyInForce, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.status.node_view import NodeView
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app

@@ -32,6 +32,7 @@ from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
 from pinfold.model.versions import FULL_PCPUS_ONLY
 from pinfold.pods.device_locality import locate_device
+from pinfold.pods.formats.manifest_findings import lint_manifest
 from pinfold.pods.formats.manifests import ManifestError
 from pinfold.pods.formats.pod_names import full_names
 from pinfold.pods.formats.workloads.pod_templates import (
@@ -42,7 +43,6 @@ from pinfold.pods.formats.workloads.pod_templates import (
     describe_skipped_objects,
 )
 from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
-from pinfold.pods.lint.findings import lint_manifest
 from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.go_text import parse_bool

@@ -22,7 +22,6 @@ from pinfold.commands.group import CommandGroup
 from pinfold.commands.options import require_finite
 from pinfold.errors import BadInputError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import ResourceQuantities
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accountant.client import QueueClient, QueueServerError, ServerAddress
 from pinfold.parts.queues.accountant.object_files import (
@@ -78,6 +77,7 @@ from pinfold.parts.queues.simulator.reasons import queue_order
 from pinfold.parts.queues.simulator.shards import Part, narrowed, part_of, shard_of_job
 from pinfold.parts.queues.simulator.simulation import simulate
 from pinfold.parts.queues.simulator.snapshot import Snapshot, take_snapshot
+from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import (

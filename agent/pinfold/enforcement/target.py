@@ -26,7 +26,7 @@ from pinfold.policies.memorymanager.hugepages import count_hugepages
 from pinfold.policies.memorymanager.overflow import Overflow, Owner, find_overflows, list_unpinned
 from pinfold.policies.memorymanager.shortage import Pool, list_promises
 from pinfold.policies.pods.partitions import Partitions
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.topology.machine import Machine
 
 

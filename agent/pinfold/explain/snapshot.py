@@ -27,9 +27,8 @@ from pinfold.reconcile.records.decisions import (
     encode_device_nodes,
     topology_record,
 )
-from pinfold.reconcile.records.node import decode_config
+from pinfold.reconcile.records.node import JSONObject, decode_config, decode_machine
 from pinfold.support.parsing.fields import Field
-from pinfold.tools.replay.runner import JSONObject, decode_machine
 
 
 @dataclass(frozen=True, slots=True)

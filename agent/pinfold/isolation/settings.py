@@ -17,15 +17,9 @@ from pathlib import Path, PurePosixPath
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles, parse_cpuset_cached
 from pinfold.enforcement.cgroups.v2 import CgroupV2
+from pinfold.enforcement.rules.systemd_units import is_workload_cgroup
 from pinfold.errors import AgentError
-from pinfold.isolation.rules.cpus import (
-    DEFAULT_IRQ,
-    AffinitySetting,
-    IsolationTarget,
-    Key,
-    contains_workload_cgroup,
-    is_workload_cgroup,
-)
+from pinfold.isolation.rules.cpus import DEFAULT_IRQ, AffinitySetting, IsolationTarget, Key, contains_workload_cgroup
 from pinfold.model.cpuset import CPUListError, CPUSet
 from pinfold.model.text.plurals import format_cpus
 from pinfold.policies.host_confinement import parent_cgroup

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
-from pinfold.isolation.rules.cpus import is_pod_unit
+from pinfold.enforcement.rules.systemd_units import is_pod_unit
 from pinfold.pins.formats.unit_files import (
     WITH_CGROUP,
     Assignment,

@@ -19,8 +19,8 @@ from pinfold.enforcement.cgroups.systemd.client import (
     SystemdPermissionError,
     SystemdUnreachableError,
 )
+from pinfold.enforcement.rules.systemd_units import is_pod_unit, is_workload_cgroup
 from pinfold.errors import AgentError
-from pinfold.isolation.rules.cpus import is_pod_unit, is_workload_cgroup
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.pins.formats.unit_files import (
     WITH_COMMANDS,

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 
 from pinfold.model.cpuset import bits
 from pinfold.model.derived import find_changed_slices
-from pinfold.model.devices import ContainerView, PodResourcesView, PodView
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import Blocks, MemoryBlock
+from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.proto import podresources_v1alpha1_pb2 as v1alpha1
 

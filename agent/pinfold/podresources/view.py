@@ -12,9 +12,9 @@ from enum import StrEnum
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.derived import IncrementalCache
-from pinfold.model.devices import NOTHING_PASSED, ContainerView, Passed, PassedDevices, PodResourcesView, PodView
 from pinfold.model.pod import Container, ContainerKind, Pod
 from pinfold.model.state import Blocks, Grants, MemoryBlock, State
+from pinfold.podresources.values import NOTHING_PASSED, ContainerView, Passed, PassedDevices, PodResourcesView, PodView
 from pinfold.policies.eligibility import has_slice
 from pinfold.policies.pods.qos import container_equivalent_guaranteed
 

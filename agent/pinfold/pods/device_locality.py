@@ -14,8 +14,8 @@ from pathlib import Path
 
 from pinfold.model.pod import DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE
 from pinfold.model.resource_claims import ResourceSlice
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.cpu_preferences import valid_preferences
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.topology.hardware import Device
 from pinfold.topology.sysfs.files import Sysfs, SysfsError
 from pinfold.topology.sysfs.numa import NODE_DIR

@@ -33,6 +33,7 @@ from pinfold.model.state import (
     PodRecord,
     State,
 )
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.cpumanager.static import CPUManager
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from pinfold.policies.grants import holds, remove
@@ -46,7 +47,7 @@ from pinfold.policies.preferences import is_met
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.desired import with_uids
-from pinfold.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
+from pinfold.reconcile.observation import Decision, DecisionKind, Observation, Refused
 from pinfold.reconcile.steps import Handlers
 
 

@@ -13,18 +13,18 @@ from dataclasses import replace
 from pinfold.model.pod import Pod, QOSClass
 from pinfold.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall, State
 from pinfold.model.text.kubelet_texts import describe_cause
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.differences import Difference, Reason
 from pinfold.policies.grants import holds
 from pinfold.policies.pods.cpu_preferences import change_record
 from pinfold.policies.pods.metadata import with_queue_metadata_of
 from pinfold.policies.pods.qos import pod_qos
-from pinfold.policies.pods.sources import KUBELET_SOURCES, source_traits
+from pinfold.policies.pods.sources import CONFIG_SOURCE, admitted_by_kubelet, source_traits
 from pinfold.policies.resize.decide import describe
 from pinfold.policies.resize.pinned import PinnedResizeRefusal
 from pinfold.policies.resize.state import same_sizes
 from pinfold.policies.room import waiting_target
-from pinfold.reconcile.observation import DesiredPod
 
 PINS_KEPT = str(Reason.PINS_KEPT)
 RESIZE_SHORT = str(Reason.RESIZE_SHORT)
@@ -34,7 +34,6 @@ PAUSED_HINT = "resume with `pinfold pause --off`"
 CRITICAL_PRIORITY = 2_000_000_000  # Kubernetes' SystemCriticalPriority, the priority of system-cluster-critical
 _CRITICAL_CLASSES = ("system-cluster-critical", "system-node-critical")
 _MIRROR = "kubernetes.io/config.mirror"  # the kubelet never runs a Pod object that has this annotation
-CONFIG_SOURCE = "kubernetes.io/config.source"  # "api" if the kubelet has the pod from the API server
 
 
 def is_static_pod(pod: Pod) -> bool:
@@ -48,11 +47,6 @@ def is_static_pod(pod: Pod) -> bool:
 def is_critical_pod(pod: Pod) -> bool:
     """Return whether the pod has a system-critical priority."""
     return (pod.priority or 0) >= CRITICAL_PRIORITY or pod.priority_class_name in _CRITICAL_CLASSES
-
-
-def admitted_by_kubelet(source: str) -> bool:
-    """Return whether this pod source reports pods that a kubelet has already admitted."""
-    return source in KUBELET_SOURCES
 
 
 def paused(verdict: AdmissionResult) -> AdmissionResult:

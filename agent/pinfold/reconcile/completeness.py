@@ -14,10 +14,10 @@ from math import inf
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, State
-from pinfold.policies.pods.sources import source_traits
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
+from pinfold.pods.desired import DesiredPod
+from pinfold.policies.pods.sources import admitted_by_kubelet, source_traits
+from pinfold.reconcile.beside_kubelet import is_static_pod
 from pinfold.reconcile.desired import without_record
-from pinfold.reconcile.observation import DesiredPod
 
 SETTLE_SECONDS = 5.0  # a list that has not grown for this long is considered complete
 

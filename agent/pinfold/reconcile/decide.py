@@ -21,9 +21,9 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.marks import awaits_replacement
 from pinfold.policies.memorymanager.overflow import list_unpinned
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.resize.state import Actuation, in_progress, settled
 from pinfold.reconcile import resize_events, steps
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
 from pinfold.reconcile.desired import with_uids
 from pinfold.reconcile.devices import AlignmentCache, misaligned
 from pinfold.reconcile.handlers import ask

@@ -7,14 +7,11 @@ from dataclasses import dataclass, replace
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.fingerprints import changes_in_place
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.partitions import is_partitioned
-from pinfold.policies.pods.qos import has_qos_cgroup
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.resize.state import same_sizes
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
-from pinfold.reconcile.devices import may_have_devices
-from pinfold.reconcile.observation import DesiredPod
 
 MISSING_SECONDS = 20.0
 MISSING_ANSWERS = 3
@@ -177,11 +174,3 @@ class _MissingPodRecord:
 
     def is_grace_period_over(self, now: float) -> bool:
         return self.responses >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS
-
-
-def is_plain_shared_pod(desired: DesiredPod) -> bool:
-    """Return whether a pod runs in the shared pool, has no devices, and is not being resized."""
-    pod, resize = desired.pod, desired.resize
-    if resize.desired is not None or resize.actual is not None or may_have_devices(desired) or is_partitioned(pod):
-        return False
-    return has_qos_cgroup(pod)

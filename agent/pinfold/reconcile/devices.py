@@ -37,7 +37,6 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.pods.sources import source_traits
 from pinfold.policies.topologymanager.devices import describe_devices, numa_nodes_of_devices
 from pinfold.reconcile.claimed_devices import group_by_container
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.topology.machine import Machine
 
 DEVICES_AWAITED = "DevicesAwaited"  # the unplaced reason while the kubelet has not reported the pod's devices
@@ -163,12 +162,6 @@ def with_unpinned_cpus(devices: PodDevices | None, unpinned: UnpinnedCPUs) -> Po
 def requests_extended_resources(pod: Pod) -> bool:
     """Return whether a sidecar or app container requests a resource that a device plugin may provide."""
     return any(any(requested_device_resources(each)) for each in pod.containers)
-
-
-def may_have_devices(desired: DesiredPod) -> bool:
-    """Return whether any container of the pod requests an extended resource, or the pod has a resource claim."""
-    limits = (name for each in desired.pod.containers for name in each.resources.limits)
-    return bool(desired.claims) or any("/" in name for name in limits)
 
 
 def requested_tokens(pod: Pod) -> int:

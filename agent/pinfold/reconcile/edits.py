@@ -9,16 +9,17 @@ from operator import methodcaller
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.model.text.verdicts import format_cause
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.resources import LintSeverity
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.admission.referral import with_referral
 from pinfold.policies.grants import holds, remove
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet, paused
+from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.reconcile.beside_kubelet import paused
 from pinfold.reconcile.desired import goes_on
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.reconcile.steps import Handlers
 
 _MAX_PIDS = 20  # in one message

@@ -11,14 +11,16 @@ from enum import StrEnum
 
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import PodPhase, PodProblem, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.differences import RESIZE_REASONS, Reason, is_split
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.overflow import find_missing_bytes
-from pinfold.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical_pod, is_static_pod
+from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.reconcile.beside_kubelet import PAUSED, is_critical_pod, is_static_pod
 from pinfold.reconcile.devices import DEVICES_AWAITED
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 
 _EXEMPT_OWNERS = {
     "": "the pod has no controller to recreate it",

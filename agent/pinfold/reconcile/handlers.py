@@ -7,9 +7,10 @@ from typing import Generic, TypeVar
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.resize.decide import ResizeResult
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.reconcile.observation import Refused
 
 Run = TypeVar("Run")  # always `steps.Reconciliation`, whose module imports this one
 _T = TypeVar("_T")

@@ -10,11 +10,11 @@ from collections.abc import Iterable
 from pinfold.model.cgroup_settings import shares_of
 from pinfold.model.pod import CPU, Pod, QOSClass
 from pinfold.model.state import Grants, PodPhase, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.cpu_limits import has_claimed_cpu
 from pinfold.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from pinfold.reconcile.devices import asks_for_a_place, is_awaiting
-from pinfold.reconcile.observation import DesiredPod
 
 ANNOTATION = "pinfold.dev/unplaced"  # `share` or `wait`; any other value is ignored
 SHARE, WAIT = "share", "wait"

@@ -14,9 +14,9 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.derived import find_changed_keys
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import PodPhase, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import Managers
-from pinfold.reconcile.observation import DesiredPod
 
 
 @dataclass(frozen=True, slots=True)

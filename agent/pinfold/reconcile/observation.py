@@ -5,26 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any
 
-from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.devices import NO_DEVICES, NodeDevices, PodDevices
-from pinfold.model.eviction import DEFAULT_GRACE_SECONDS
-from pinfold.model.occupancy import BoundPod
 from pinfold.model.pod import Pod
-from pinfold.model.resource_claims import ClaimedDevice, ClaimReference
-from pinfold.model.state import PodProblem, PodRecord, Resize, State
-from pinfold.pods.lint.resources import LintFinding
+from pinfold.model.resource_claims import ClaimedDevice
+from pinfold.model.state import PodProblem, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
-from pinfold.policies.memorymanager.static import finished_before
-from pinfold.policies.peak import list_init_containers
 from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError
 
 ContainerKey = tuple[str, str]  # pod UID, container name
-NO_RESIZE = Resize()
 DUPLICATE_UID = "DuplicateUID"
 INVALID_PREFERENCE = InvalidPreferenceError.reason
 WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
@@ -129,45 +122,6 @@ class Refused:
         log, each reason is logged only once, although the latest one is always displayed.
         """
         return self.reason not in self.earlier_reasons
-
-
-@dataclass(frozen=True, slots=True)
-class DesiredPod:
-    """A pod that should run on this node, as reported by a pod source."""
-
-    pod: Pod
-    source: str = "manifests"
-    fingerprint: str = ""  # a hash of its manifest without cpu and memory; "" for other sources
-    terminal: bool = False  # on a Kubernetes node: the pod has terminated permanently
-    running: str = ""  # on a Kubernetes node: the last running container, in start order
-    controller: str = ""  # the kind of its controlling owner; "" if it has none
-    controller_name: str = ""
-    line: int = field(default=0, compare=False)  # the manifest line on which the pod starts
-    findings: tuple[LintFinding, ...] = field(default=(), compare=False)  # keys of its manifest that have no effect
-    resize: Resize = NO_RESIZE  # on a Kubernetes node: the desired and actual sizes from the pod's status
-    phase: str = ""  # on a Kubernetes node: the phase in the pod's status
-    # on a Kubernetes node: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
-    unconfirmed: tuple[str, ...] = ()
-    restartable: tuple[str, ...] = ()  # on a Kubernetes node: containers that are restarted regardless of exit code
-    running_containers: tuple[ContainerCgroup, ...] = ()  # on a Kubernetes node: from the pod's status
-    claims: tuple[ClaimReference, ...] = ()  # on a Kubernetes node: its resource claims (DRA)
-    is_finishing: bool = False  # on a Kubernetes node: its app containers have exited permanently
-    grace_seconds: int = DEFAULT_GRACE_SECONDS  # of a manifest: its terminationGracePeriodSeconds
-    # the decoded manifest without its status, cpu and memory
-    manifest: Mapping[str, Any] | None = field(default=None, compare=False, repr=False)
-    finished_init_containers: tuple[ContainerCgroup, ...] = ()  # from the pod's status
-    awaits_restart: bool = False  # the kubelet is stopping a container for a resize
-    # on a Kubernetes node: `metadata.generation`, if the status shows that the kubelet has applied it
-    applied_generation: int | None = None
-    bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
-    is_initializing: bool = field(init=False, compare=False, repr=False)  # an init container runs, or has yet to run
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "bound", BoundPod(self.pod.namespace, self.pod.name, self.phase))
-        finished = {key.container for key in self.finished_init_containers}
-        if self.running:
-            finished |= finished_before(self.pod.containers, self.running)
-        object.__setattr__(self, "is_initializing", not finished.issuperset(list_init_containers(self.pod)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.derived import without_key
 from pinfold.model.pod import CPU, Pod, QOSClass
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.earlier_pins import lacks_exclusive_cpus
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.cpumanager.static import numa_nodes_of
@@ -30,7 +31,7 @@ from pinfold.policies.resize.state import answered, edited, same_sizes
 from pinfold.reconcile import steps
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.handlers import AdmissionHandler, ask
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.preferences import (
     follow_preferences,
     has_new_preferences,

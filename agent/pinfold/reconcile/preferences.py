@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from pinfold.model.pod import CPU_PREFERENCES, LOAD_BALANCING, PREFER_ISOLATED, Pod
 from pinfold.model.state import Grants, PodPhase, PodRecord
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.earlier_pins import asks_for_what_it_lacks
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.cpu_preferences import (
@@ -20,7 +21,6 @@ from pinfold.policies.pods.cpu_preferences import (
 )
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.preferences import count_exclusive_cpus
-from pinfold.reconcile.observation import DesiredPod
 
 _POOL_ANNOTATIONS = (PREFER_ISOLATED, LOAD_BALANCING)  # they choose between ordinary and isolated CPUs
 

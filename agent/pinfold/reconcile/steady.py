@@ -11,12 +11,13 @@ from dataclasses import replace
 
 from pinfold.model.derived import IncrementalCache
 from pinfold.model.state import PodPhase, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import has_standalone_surplus
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.reconcile.desired import goes_on, with_uids
 from pinfold.reconcile.handlers import HandlerError
-from pinfold.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from pinfold.reconcile.observation import Observation, ReconciliationScope
 from pinfold.reconcile.pin_changes import PINS
 from pinfold.reconcile.steps import Reconciliation, follow_known
 

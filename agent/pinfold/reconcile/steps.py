@@ -21,6 +21,7 @@ from pinfold.model.pod import Pod
 from pinfold.model.resource_claims import NO_CLAIMS
 from pinfold.model.state import Grants, Obligation, PodPhase, PodRecord, ResizeState, State
 from pinfold.model.text.plurals import format_cpus
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import INVALID_POD, admit_pod
 from pinfold.policies.admission.referral import with_referral
 from pinfold.policies.allocation.result import AdmissionResult
@@ -43,6 +44,7 @@ from pinfold.policies.node_fit import NodeCapacity, PodAmounts, describe_resize_
 from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.cpu_preferences import change_record, grant_preferences
 from pinfold.policies.pods.host_workloads import is_host_workload
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.resize.decide import ResizeResult, decide_resize, retry_order
 from pinfold.policies.resize.feasibility import find_device_affinities
 from pinfold.policies.resize.granted import resize_granted, unpin_ineligible
@@ -52,7 +54,6 @@ from pinfold.policies.room import waiting_target
 from pinfold.reconcile import resize_events
 from pinfold.reconcile.beside_kubelet import (
     PAUSED_MESSAGE,
-    admitted_by_kubelet,
     describe_obstacle,
     follow_labels,
     follow_sizes,
@@ -88,7 +89,6 @@ from pinfold.reconcile.observation import (
     WAITING,
     Decision,
     DecisionKind,
-    DesiredPod,
     Observation,
     Refused,
     WaitDetail,

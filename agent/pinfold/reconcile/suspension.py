@@ -10,12 +10,13 @@ from typing import TypeVar
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import Managers, PlacementHint
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.resize.decide import ResizeResult
 from pinfold.policies.resize.state import same_sizes
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
 from pinfold.reconcile.handlers import AdmissionHandler, HandlerError
-from pinfold.reconcile.observation import HANDLER_FAILED, DecisionKind, DesiredPod, Refused
+from pinfold.reconcile.observation import HANDLER_FAILED, DecisionKind, Refused
 from pinfold.reconcile.steps import Handlers, Reconciliation
 
 _T = TypeVar("_T")

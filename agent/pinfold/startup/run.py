@@ -57,7 +57,6 @@ from pinfold.daemon.pins.exec_kills import ExecKillWatch
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.daemon.publish.decision_log import DecisionLog
 from pinfold.daemon.publish.publisher import Publisher
-from pinfold.daemon.publish.report import build_remote_sinks, build_reporter, show_pods_to_writer, start_event_writer
 from pinfold.daemon.publish.startup_taint import StartupTaint
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
 from pinfold.explain.rules.replacement import describe_replacement_without_eviction
@@ -78,6 +77,7 @@ from pinfold.startup.preflight import (
     is_start_gate_enabled,
     setting_warnings,
 )
+from pinfold.startup.reports import build_remote_sinks, build_reporter, show_pods_to_writer, start_event_writer
 from pinfold.startup.servers import AgentServers
 from pinfold.status.node_view import NodeSnapshots
 from pinfold.status.series import Counters

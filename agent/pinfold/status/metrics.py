@@ -26,11 +26,11 @@ from pinfold.enforcement.rules.interference import (
 )
 from pinfold.enforcement.rules.verification import EnforcementStatus, NodeVerification
 from pinfold.model.cpuset import CPUSet, format_list, union
-from pinfold.model.occupancy import Shortage
 from pinfold.model.pod import ContainerKind
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import PodPhase, ResizeState, State
 from pinfold.occupancy.rules.shortage import REASONS
+from pinfold.occupancy.rules.values import Shortage
 from pinfold.podresources.server import PodResourcesCallLabels
 from pinfold.policies.memorymanager.shortage import Pool
 from pinfold.status.series import Counters, Histogram, LabelValues, MetricDefinition

@@ -31,14 +31,14 @@ from grpc_reflection.v1alpha import reflection
 from pinfold import __version__
 from pinfold.errors import AgentError
 from pinfold.explain.display.explanation import Explanation, explain_each, with_warnings
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.state import Grants, PodRecord
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import Occupancy
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifests import ManifestError, decode_manifests
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate, decode_templates
 from pinfold.proto import node_v1_pb2 as v1
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
 from pinfold.support.parsing.documents import MAX_BYTES

@@ -16,7 +16,7 @@ from pinfold.explain.display.explanation import Explanation, explain, with_note,
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.eviction import Eviction, StopEffect
-from pinfold.model.occupancy import BoundPod, Occupancy, PendingPod
+from pinfold.model.occupancy import BoundPod, PendingPod
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, select_for_pods
 from pinfold.model.queue import QUEUE_LABEL
@@ -24,6 +24,7 @@ from pinfold.model.state import Epoch, State
 from pinfold.model.status_keys import Status
 from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.occupancy.rules.report import OccupancyMaker
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.shortage import Pool
 from pinfold.policies.memorymanager.widened import add_marks

@@ -20,13 +20,14 @@ from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from pinfold.occupancy.formats.node_resource_topology import encode_node_resource_topology
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, Managers, start
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.kube.list_watch import ListLimits, ListWatch
 from pinfold.support.process.worker import RetryLoop

@@ -12,8 +12,8 @@ from typing import Any
 
 from benchmarks.scheduling.placement.control_plane import MERGE, PINFOLD, PODS, ControlPlane
 from benchmarks.scheduling.placement.nodes import NodeSettings, SimulatedNodes, pod_manifest, simulated_nodes
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
-from pinfold.reconcile.observation import DesiredPod
 from tests.harness.waiting import wait_until
 
 LOADS = (0.3, 0.5, 0.75)  # shares of the exclusive CPUs

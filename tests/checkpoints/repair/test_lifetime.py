@@ -13,13 +13,14 @@ from pinfold.checkpoints.store import StateStore
 from pinfold.enforcement.target import compute_cgroup_intents
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet, node_ids
-from pinfold.model.devices import NodeDevices, PassedDevices
+from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodProblem, nodes_of
+from pinfold.podresources.values import PassedDevices
 from pinfold.podresources.view import PodResourcesViewBuilder
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import ManagerConfig, policy_in_force, start
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.room import effective_reservations
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.formats.encoding import encode_status
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized

@@ -10,9 +10,9 @@ from pinfold.enforcement.rules.verification import APPLIED, mark_lost_allocation
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import nodes_of
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.avoidance import with_confined_cpus
 from pinfold.policies.host_confinement import AFFINITY, Confinement
-from pinfold.reconcile.observation import DesiredPod
 from tests.harness.state_managers import reconcile, rules, started
 from tests.policies.nodes import machine, managers, pod
 

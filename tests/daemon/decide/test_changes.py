@@ -23,8 +23,8 @@ from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import ResizeState
 from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.startup import run
 from pinfold.status.node_service import OccupancyFeed
 from tests.daemon.simulation import FAULTS, GIB, Simulation

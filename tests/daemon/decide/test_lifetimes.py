@@ -15,7 +15,8 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Container, ContainerKind, Pod
 from pinfold.model.state import PodPhase, State
 from pinfold.podresources.view import Shape
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation
+from pinfold.pods.desired import DesiredPod
+from pinfold.reconcile.observation import DecisionKind, Observation
 from tests.harness.podresources import podresources_view
 from tests.harness.state_managers import reconcile, rules, started, stored
 from tests.policies.nodes import GIB, machine, managers, pod

@@ -11,9 +11,9 @@ import pytest
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
 from pinfold.reconcile.completeness import SETTLE_SECONDS
-from pinfold.reconcile.observation import DesiredPod
 from tests.daemon.simulation import Simulation
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policies.nodes import pod

@@ -10,11 +10,12 @@ import pytest
 
 from pinfold.model.eviction import StopEffect
 from pinfold.model.pod import CPU_PREFERENCES
-from pinfold.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, ResourceQuantities
+from pinfold.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 from pinfold.model.state import PodPhase
 from pinfold.parts.queues.accountant.queries import QueueQueries
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.host.gate import HostQueues
+from pinfold.parts.queues.values import PodGroup, ResourceQuantities
 from tests.harness.agents import TWO_SOCKETS
 from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 from tests.topology.sysfs.sysfs_tree import regular, write_tree

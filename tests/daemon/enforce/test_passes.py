@@ -17,8 +17,8 @@ from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import QOSClass
 from pinfold.model.state import CPUState, Grants, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
-from pinfold.reconcile.observation import DesiredPod
 from tests.daemon.loops import looping
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.harness.cgroup_paths import pod_cgroup

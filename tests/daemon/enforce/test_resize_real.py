@@ -25,9 +25,10 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod
 from pinfold.model.state import State
 from pinfold.pins.exec_cgroups import ExecCgroups
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, Managers, policy_in_force, start
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation
+from pinfold.reconcile.observation import DecisionKind, Observation
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.reader import read_topology
 from tests.harness.agents import PATIENCE_SECONDS, Agent, affinity, pod_text

@@ -18,10 +18,11 @@ from pinfold.config.schema import EvictionSection
 from pinfold.daemon.evictions.evictor import EvictionOutcome, EvictionResult
 from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler, build_eviction_rule
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.pods.replicas import Replica, ReplicaListing
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.startup.preflight import config_errors
 from pinfold.status.series import Counters
 from tests.harness.agents import Agent, running

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from pinfold.occupancy.cluster.estimate import get_admission_inputs
 from pinfold.pods.formats.pods import encode_pod
-from pinfold.tools.kubectl.rules.fit import get_admission_inputs
 from tests.harness.agents import TWO_SOCKETS, pod_text, running
 from tests.harness.forked import run_pinfold
 from tests.harness.waiting import wait_for_value, wait_until

@@ -17,10 +17,10 @@ from pinfold.daemon.publish.publisher import Publisher
 from pinfold.enforcement.cgroups.enforcer import NoOpEnforcer
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.model.queue import QUEUE_LABEL
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.listed_pods import MAX_DELETED, PodCache
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.pods.sources.source import PodSourceRunner
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.node_view import NodeSnapshots
 from pinfold.status.series import Counters
 from pinfold.support.process.bounded_calls import BoundedCalls

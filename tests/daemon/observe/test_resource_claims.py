@@ -18,8 +18,8 @@ from pinfold.daemon.observe.observer import PodSources
 from pinfold.daemon.observe.resource_claims import ClaimWatch
 from pinfold.model.resource_claims import ClaimReference
 from pinfold.model.state import EMPTY_STATE, PodRecord
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.listed_pods import PodCache
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.display.page.pods import render_pods
 from pinfold.support.servers.health import HealthChecks
 from tests.harness.claim_node import APIServer, agent_of, pinned

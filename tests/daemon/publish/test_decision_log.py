@@ -10,12 +10,13 @@ from pinfold.daemon.publish.decision_log import CURRENT, PREVIOUS, DecisionLog
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import PREFER_ISOLATED
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.avoidance import with_confined_cpus
 from pinfold.policies.grants import fresh
 from pinfold.policies.host_confinement import AFFINITY, Confinement
 from pinfold.policies.managers import start
 from pinfold.reconcile.decide import decide as decide_pods
-from pinfold.reconcile.observation import DesiredPod, Observation, Plan
+from pinfold.reconcile.observation import Observation, Plan
 from tests.harness.state_managers import reconcile, rules, started
 from tests.harness.states import EPOCH
 from tests.occupancy.cluster.agents import small

@@ -9,7 +9,8 @@ import pytest
 from pinfold.explain.display.explanation import explain_each
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodProblem, Resize, ResizeState
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.pods.desired import DesiredPod
+from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE
 from pinfold.status.node_view import NodeView
 from tests.harness.nodes import named

@@ -19,12 +19,13 @@ from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.grants import fresh, remove
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed
 from tests.policies.cpu_machines import regular

@@ -12,10 +12,11 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import EMPTY_STATE
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.status.formats.encoding import encode_status
 from tests.docs.pages import ROOT, fenced
 from tests.harness.nodes import PODS_ON, named, node

@@ -13,10 +13,11 @@ from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import PREFER_ISOLATED
 from pinfold.model.state import EMPTY_STATE
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed

@@ -18,6 +18,7 @@ from pinfold.model.state import FirstGrant, nodes_of
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, decode_allocation_details
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
+from pinfold.occupancy.cluster.estimate import get_admission_inputs
 from pinfold.parts.queues.formats.queue_objects import decode_node
 from pinfold.parts.scheduler.rules.pending import decode_pending_pod
 from pinfold.parts.scheduler.rules.placement import PodPlacer
@@ -28,7 +29,7 @@ from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.room import waiting_target
 from pinfold.reconcile.devices import asks_for_a_place, misaligned, requested_tokens
 from pinfold.reconcile.tokens.cpu_tokens import decide_tokens
-from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit, get_admission_inputs
+from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from tests.harness.claims import DRIVER
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, init, sidecar, sized

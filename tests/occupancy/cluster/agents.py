@@ -9,7 +9,7 @@ from typing import Any
 from pinfold.daemon.publish.report import Reporter
 from pinfold.enforcement.rules.verification import APPLIED, CheckedPod, NodeVerification
 from pinfold.model.devices import NO_DEVICES, NodeDevices
-from pinfold.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
+from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import State
 from pinfold.occupancy.annotations.publish import StatusBuilder
@@ -17,11 +17,13 @@ from pinfold.occupancy.cluster.nodes import Fleet, FleetNode, decode_published_t
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from pinfold.occupancy.formats.node_resource_topology import encode_node_resource_topology
 from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.occupancy.rules.values import Occupancy, Pinning
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.status.node_view import NodeView
 from pinfold.status.series import Counters
 from tests.harness.nodes import node

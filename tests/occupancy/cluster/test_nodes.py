@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, NodeVerification
-from pinfold.model.occupancy import STATUS_ANNOTATION, Pinning
+from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.occupancy.cluster.nodes import decode_published_topology, select_agent_pods
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.tools.kubectl.rules.output import build_node_output
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed

@@ -12,10 +12,10 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from pinfold.errors import AgentError
-from pinfold.model.occupancy import Occupancy
 from pinfold.occupancy.delivery.kubernetes import ReportWriter
 from pinfold.occupancy.delivery.options import WriterOptions
 from pinfold.occupancy.formats.report import OBSERVED
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.support.kube.access import ConnectionSettings
 from tests.harness.delays import delay
 from tests.harness.nodes import named

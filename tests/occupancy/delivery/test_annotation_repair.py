@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, BoundPod, Pinning
+from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, BoundPod
 from pinfold.occupancy.formats.report import MEMORY_GROUPS, OBSERVED
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.support.kube.objects import decode_object
 from tests.docs.pages import ROOT
 from tests.harness.agents import running

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pinfold.model.occupancy import Pinning
 from pinfold.occupancy.formats.report import MEMORY_GROUPS, OBSERVED
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.pods.formats.node_pods import MIRROR
 from tests.harness.waiting import wait_until
 from tests.occupancy.delivery.report_cluster import VALUE, Cluster, busy_node, writing

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from pinfold.model.occupancy import Occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.occupancy.rules.values import Occupancy
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed
 from tests.policies.cpu_machines import regular

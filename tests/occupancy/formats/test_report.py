@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.occupancy import BoundPod, Held, Holdings, Occupancy
+from pinfold.model.occupancy import BoundPod
 from pinfold.occupancy.formats.node_resource_topology import (
     ManyNUMANodesError,
     SparseNUMAIdsError,
@@ -22,6 +22,7 @@ from pinfold.occupancy.formats.node_resource_topology import (
     xxh64,
 )
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes, encode_occupancy, encode_placement
+from pinfold.occupancy.rules.values import Held, Holdings, Occupancy
 from pinfold.parts.queues.accounting.node_report import decode_report
 from pinfold.parts.queues.rules.charge import NANO
 from tests.harness.nodes import GIB, named, node

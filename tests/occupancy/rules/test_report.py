@@ -12,12 +12,12 @@ from hypothesis import given
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
-from pinfold.model.occupancy import Amounts, Occupancy, Pinning
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import PodRecord, Resize, ResizeState, State
 from pinfold.occupancy.formats.node_resource_topology import encode_node_resource_topology
 from pinfold.occupancy.rules.report import OccupancyMaker
+from pinfold.occupancy.rules.values import Amounts, Occupancy, Pinning
 from pinfold.policies.grants import fresh
 from pinfold.policies.memorymanager.tables import pod_splits
 from pinfold.policies.node_fit import NodeCapacity

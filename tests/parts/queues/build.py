@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
-from pinfold.model.queue import ZERO, Queue, QueueShare, ResourceQuantities
+from pinfold.parts.queues.values import ZERO, Queue, QueueShare, ResourceQuantities
 
 Amount: TypeAlias = float | tuple[float, float] | tuple[float, float, float]  # quota, or (quota, limit[, weight])
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.model.eviction import SavedUnit, StopEffect
-from pinfold.model.queue import Queue, ResourceQuantities
 from pinfold.occupancy.rules.report import NodeIdentity
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions
 from pinfold.parts.queues.accounting.node_report import report_of_occupancy
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.values import Queue, ResourceQuantities
 from pinfold.parts.teams.access import QueueAccess
 from pinfold.parts.teams.reclaim import HostReclaim
 from pinfold.parts.teams.review import QueueReview

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.model.queue import ResourceName, ResourceQuantities
 from pinfold.model.state import ResizeState
 from pinfold.occupancy.formats.report import encode_occupancy
+from pinfold.parts.queues.values import ResourceName, ResourceQuantities
 from tests.parts.teams.queued_host import QueuedHost, queue
 
 FIXED = "non-preemptible"

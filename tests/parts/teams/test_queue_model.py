@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from pinfold.model.pod import CPU_PREFERENCES
-from pinfold.model.queue import ResourceQuantities
 from pinfold.model.state import PodRecord, ResizeState
 from pinfold.parts.queues.rules.reclaim import Reclaimer, Strategy, Victims
 from pinfold.parts.queues.rules.reclaim_decision import decide_reclaim
+from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.grants import remove
 from pinfold.policies.pods.charge import pod_with_effective_resources

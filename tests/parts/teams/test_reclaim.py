@@ -10,11 +10,11 @@ import pytest
 from pinfold.commands.cli import main
 from pinfold.commands.status import _format_status_lines
 from pinfold.daemon.publish.decision_log import DecisionLog
-from pinfold.model.queue import ZERO
 from pinfold.model.state import PodPhase, ResizeState
 from pinfold.parts.queues.accounting.activity import Activity
 from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.display.text import accountant_lines
+from pinfold.parts.queues.values import ZERO
 from pinfold.parts.teams.evictions import EvictionsFile
 from pinfold.parts.teams.rules.reclaim import decide_evictions
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial

@@ -10,10 +10,11 @@ from itertools import product
 import pytest
 
 from pinfold.model.eviction import SavedUnit, StopEffect
-from pinfold.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
+from pinfold.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 from pinfold.parts.queues.accounting.activity import Activity
 from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
+from pinfold.parts.queues.values import PodGroup
 from pinfold.parts.teams.rules.unit_graph import StartPlan, StopPlan
 from pinfold.pins.inhibitors import inhibitor_path
 from pinfold.policies.pods.host_workloads import may_be_evicted

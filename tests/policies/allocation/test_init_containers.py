@@ -13,6 +13,7 @@ from pinfold.model.cpuset import CPUSet, node_ids, union
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import CPUState, Grants, MemoryState, State, nodes_of
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.init_containers import is_better_aligned
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.allocation.scopes import admit
@@ -24,7 +25,7 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.peak import find_peak, sum_blocks
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar

@@ -10,8 +10,8 @@ from pinfold.enforcement.target import EnforcementTarget, compute_cgroup_intents
 from pinfold.explain.display.explanation import explain
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import policy_in_force
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.status.formats.encoding import encode_status
 from tests.harness.nodes import named
 from tests.harness.pods import app, init, sidecar

@@ -7,6 +7,7 @@ import pytest
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
@@ -18,7 +19,7 @@ from pinfold.policies.memorymanager.hugepages import (
 )
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
+from pinfold.reconcile.observation import DecisionKind, Observation, Plan
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init
 from tests.policies.cpu_machines import regular

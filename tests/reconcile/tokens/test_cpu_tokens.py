@@ -12,8 +12,9 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodPhase
 from pinfold.model.token_resource import CPU_TOKENS
+from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.tokens.cpu_tokens import count_free_tokens, decide_tokens
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed

@@ -9,10 +9,11 @@ from pinfold.checkpoints.formats.kubelet.handover import add_isolated_cpus_to_sh
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import build_rules
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.resize.state import Actuation
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.tools.migration.readmission import RunningNode
 from pinfold.tools.migration.rollback import find_wanted_settings, plan_rollback
 from pinfold.tools.migration.running_node import list_running_pods

@@ -12,10 +12,10 @@ from pinfold.config.load import load
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import Epoch, FirstGrant, PodPhase, PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.adoption import EffectiveCpuset, Running, RunningPod, adopt
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.tools.migration.controller import MigrationController, NodeInfo
 from pinfold.tools.migration.importing import BACKUP_DIRECTORY
 from tests.config.kubelet.layouts import Host, document

@@ -8,11 +8,12 @@ from typing import Any
 
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation, Refused
+from pinfold.reconcile.observation import Observation, Refused
 from pinfold.reconcile.records.decisions import can_follow, decision_record, topology_record
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import Context, answer

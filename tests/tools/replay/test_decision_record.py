@@ -12,9 +12,10 @@ from pinfold.checkpoints.formats.state import encode_grants
 from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, Grants, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.devices import DEVICES_AWAITED
-from pinfold.reconcile.observation import Decision, DecisionKind, DesiredPod
+from pinfold.reconcile.observation import Decision, DecisionKind
 from pinfold.reconcile.records.decisions import can_follow, decision_record
 from pinfold.tools.doctor.redaction import Redaction
 from tests.harness.nodes import named, node

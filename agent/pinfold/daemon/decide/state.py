@@ -32,6 +32,7 @@ from pinfold.model.occupancy import BoundPod
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.state import PodProblem, PodRecord, PolicyInForce, State
 from pinfold.occupancy.rules.report import bound_pods
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.avoidance import allocates_new_cpus
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -42,7 +43,7 @@ from pinfold.reconcile.beside_kubelet import find_unsaved_resizes
 from pinfold.reconcile.claim_admission import list_device_choices
 from pinfold.reconcile.decide import decide, settle, start_container
 from pinfold.reconcile.devices import AlignmentCache, are_devices_known, find_unpinned_cpus
-from pinfold.reconcile.observation import Decision, DesiredPod, Observation, Plan, Refused
+from pinfold.reconcile.observation import Decision, Observation, Plan, Refused
 from pinfold.reconcile.steps import Handlers
 from pinfold.reconcile.suspension import contain_hint_errors
 from pinfold.support.log import log_event

@@ -22,6 +22,7 @@ from pinfold.checkpoints.mode import Mode
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import read_boot_id
 from pinfold.daemon.decide.state import Snapshot
+from pinfold.enforcement.rules.systemd_units import is_pod_unit
 from pinfold.errors import AgentError
 from pinfold.isolation.host_record import HostRecordFile
 from pinfold.isolation.irqbalance import IrqbalanceBusyError
@@ -34,7 +35,7 @@ from pinfold.isolation.isolator import (
     Isolator,
     TargetIsolationResult,
 )
-from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget, is_pod_unit
+from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget
 from pinfold.isolation.rules.isolated_pins import (
     IsolatedPods,
     WatchedPin,

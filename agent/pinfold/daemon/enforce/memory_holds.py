@@ -45,8 +45,9 @@ from pinfold.enforcement.rules.resize_writes import REPORT_SECONDS
 from pinfold.errors import AgentError
 from pinfold.model.problems import Problem, advise
 from pinfold.model.state import ResizeState
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.manifests import ManifestListing
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.worker import RetryLoop

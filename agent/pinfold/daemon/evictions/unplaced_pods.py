@@ -27,11 +27,12 @@ from pinfold.explain.rules.repeats import History, add_eviction, without_old_ser
 from pinfold.explain.rules.replacement import Action, Verdict, decide_eviction, describe_defect
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.replicas import ReplicaListing, Workload, identify_workload
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.reconcile.events import PodEvent
 from pinfold.reconcile.eviction import EvictionRule, find_defect, next_eviction, waiting_since
-from pinfold.reconcile.observation import DesiredPod, Observation, Refused
+from pinfold.reconcile.observation import Observation, Refused
 from pinfold.status.node_view import NodeView
 from pinfold.status.series import Counters
 from pinfold.support.kube.client import HTTPClient

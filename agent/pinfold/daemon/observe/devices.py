@@ -8,21 +8,21 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from pinfold.daemon.decide.state import StateManager
-from pinfold.model.devices import NO_DEVICES, NodeDevices, PassedDevices
+from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.problems import Problem, ProblemKind, advise
 from pinfold.model.state import PodProblem, State
 from pinfold.model.text.plurals import format_count
 from pinfold.model.token_resource import CPU_TOKENS
+from pinfold.podresources.values import PassedDevices
+from pinfold.pods.desired import DesiredPod, may_have_devices
 from pinfold.reconcile.devices import (
     DEVICES_ELSEWHERE,
     advance_waits,
     is_awaiting,
-    may_have_devices,
     requested_device_resources,
     requests_extended_resources,
 )
 from pinfold.reconcile.events import PodEvent, device_events
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.support.log import log_event
 
 if TYPE_CHECKING:

@@ -44,7 +44,7 @@ from pinfold.policies.memorymanager.widened import (
     list_pod_names,
 )
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.reconcile.events import PodEvent
 from pinfold.status.node_view import NodeView
 from pinfold.topology.sysfs.numa import read_available_memory

@@ -19,6 +19,7 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.derived import find_changed_slices
 from pinfold.model.problems import Problem
 from pinfold.model.state import PodPhase, ResizeState, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
 from pinfold.pods.lint.ignored_keys import describe_ignored_keys
 from pinfold.pods.lint.resources import LintFinding
@@ -28,19 +29,14 @@ from pinfold.policies.grants import has_standalone_surplus, holds
 from pinfold.policies.marks import awaits_replacement
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import source_traits
+from pinfold.policies.pods.sources import admitted_by_kubelet, source_traits
 from pinfold.policies.resize.state import same_sizes
-from pinfold.reconcile.beside_kubelet import (
-    admitted_by_kubelet,
-    find_applied_generations,
-    is_static_pod,
-    with_labels_of,
-)
+from pinfold.reconcile.beside_kubelet import find_applied_generations, is_static_pod, with_labels_of
 from pinfold.reconcile.completeness import UnconfirmedPods
 from pinfold.reconcile.desired import MissingPods, ending
 from pinfold.reconcile.edits import describe_termination, keep_running
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from pinfold.reconcile.observation import Observation, ReconciliationScope
 from pinfold.reconcile.steady import UnchangedPodTracker
 from pinfold.reconcile.steps import Handlers
 from pinfold.reconcile.suspension import contain_errors

@@ -18,12 +18,13 @@ from pinfold.daemon.features import Feature
 from pinfold.model.devices import DeviceNodes
 from pinfold.model.resource_claims import NO_CLAIMS, ClaimReference, PodClaims
 from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.policies.managers import Managers
 from pinfold.reconcile.claimed_devices import ClaimableDevices, index_slices, resolve_claims
-from pinfold.reconcile.observation import DesiredPod, Observation
-from pinfold.tools.doctor.resource_claims import NO_API_SERVER, list_numa_nodes_with_cpus
+from pinfold.reconcile.observation import Observation
+from pinfold.topology.machine import Machine
 
 if TYPE_CHECKING:
     from pinfold.daemon.observe.claim_readers import ClaimReader, SliceWatch
@@ -178,3 +179,11 @@ class ClaimWatch(Feature):
             self._timer = threading.Timer(due - time.monotonic(), self._on_change)
             self._timer.daemon = True
             self._timer.start()
+
+
+NO_API_SERVER = "the agent has no connection to the API server; set sources.apiserver"
+
+
+def list_numa_nodes_with_cpus(machine: Machine) -> frozenset[int]:
+    """Return the NUMA nodes beside whose devices a pod can get CPUs."""
+    return frozenset(node for node, cpus in machine.topology.numa_masks.items() if cpus)

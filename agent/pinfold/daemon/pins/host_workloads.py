@@ -34,6 +34,7 @@ from pinfold.model.text.verdicts import format_cause
 from pinfold.pins.inhibitors import inhibitor_path
 from pinfold.pins.own_cgroups import ContainedSlices
 from pinfold.pins.services import drop_in_path, find_lost_settings, lacks_inhibitor_check, list_pinned_services
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.sources.manifests import ManifestListing
@@ -52,7 +53,7 @@ from pinfold.policies.pods.host_workloads import (
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
 from pinfold.policies.resize.state import same_sizes
 from pinfold.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.pin_changes import PINS, admit_again
 from pinfold.reconcile.preferences import needs_new_cpus
 from pinfold.reconcile.steps import Handlers

@@ -16,12 +16,13 @@ from pinfold.daemon.problems import ProblemReporter
 from pinfold.daemon.publish.preview import PreviewFilter
 from pinfold.daemon.publish.report import Reporter
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import PassedDevices
-from pinfold.model.occupancy import BoundPod, Pinning
+from pinfold.model.occupancy import BoundPod
 from pinfold.model.problems import Problem
 from pinfold.model.state import State
 from pinfold.occupancy.delivery.epoch import ReportEpoch
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.podresources.encoding import Answers, AnswersEncoder
+from pinfold.podresources.values import PassedDevices
 from pinfold.podresources.view import PodResourcesViewBuilder, Shape
 from pinfold.policies.managers import Managers
 from pinfold.status.node_view import NodeSnapshots, NodeView

@@ -38,13 +38,14 @@ from pinfold.model.problems import Problem, explain_missing_pod
 from pinfold.model.state import PodRecord, ResizeState, State
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pins.inhibitors import inhibitor_path
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.formats.pod_names import full_names, similar_pod
 from pinfold.policies.eligibility import has_slice
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.steps import Handlers
 from pinfold.reconcile.suspension import contain_errors
 from pinfold.status.formats.encoding import encode_steps

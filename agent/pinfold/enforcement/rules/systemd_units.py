@@ -8,7 +8,7 @@ Sources: org.freedesktop.systemd1(5) for the properties and their types, systemd
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import PurePosixPath
@@ -188,3 +188,23 @@ def container_of_scope(root: PurePosixPath, uid: str, name: str) -> str:
     if container_scope(root, uid, container).name != name:
         raise CgroupNameError(f"{name[:140]!r} is not a scope of pod {uid}")
     return container
+
+
+# A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
+# With cgroupsPerQOS: false there is no kubepods at all.
+_POD_CGROUP = re.compile(r"kubepods|^k8s\.io$|^(cri-containerd|crio)-[0-9a-f]{64}")
+_CONTAINER_UNIT = re.compile(r"(cri-containerd|crio)-[0-9a-f]{64}")
+
+
+def is_workload_cgroup(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> bool:
+    """Return whether this cgroup contains only pods' processes."""
+    return group in workloads or _POD_CGROUP.search(group.name) is not None
+
+
+def is_pod_unit(name: str, workloads: Iterable[PurePosixPath] = ()) -> bool:
+    """Return whether this is the name of a pod's slice or scope, or of its drop-in directory."""
+    if not name.endswith((".slice", ".scope", ".slice.d", ".scope.d")):
+        return False
+    if "kubepods" in name or _CONTAINER_UNIT.match(name):
+        return True
+    return any(group.suffix == ".slice" and name.startswith((f"{group.stem}-", group.name)) for group in workloads)

@@ -32,6 +32,7 @@ from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
 from pinfold.model.text.safe_text import visible
 from pinfold.model.text.verdicts import format_cause
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.resource_claims import describe_claimed_devices, encode_claimed_devices
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate, find_unevaluated_constraints
 from pinfold.pods.lint.resources import LintFinding, lint_limit_excess
@@ -42,7 +43,7 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.preferences import find_idle_cpus
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE, ROOM_RESERVED
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 from pinfold.support.display.table import describe_granted

@@ -8,7 +8,8 @@ from typing import Protocol
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.pods.desired import DesiredPod
+from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.preview import WaitPreview
 from pinfold.reconcile.queue_gate import QueueVerdict
 from pinfold.reconcile.steps import Handlers

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pinfold.explain.rules.advice import LESS_STRICT
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.referral import refer_to_explain
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.differences import RESIZE_REASONS
@@ -16,11 +17,12 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.host_workloads import is_host_workload
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.room import numa_nodes_of_pod, waiting_target
 from pinfold.policies.topologymanager.options import TopologyPolicyName
-from pinfold.reconcile.beside_kubelet import PAUSED_HINT, admitted_by_kubelet, is_critical_pod, is_static_pod
+from pinfold.reconcile.beside_kubelet import PAUSED_HINT, is_critical_pod, is_static_pod
 from pinfold.reconcile.decide import serve_running_pods
-from pinfold.reconcile.observation import DesiredPod, Observation, Refused
+from pinfold.reconcile.observation import Observation, Refused
 from pinfold.reconcile.preview import hint_for_infeasible_resize
 from pinfold.reconcile.queue_gate import OVER_QUEUE
 from pinfold.reconcile.steps import Reconciliation, place, try_admit

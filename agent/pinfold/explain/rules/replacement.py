@@ -12,11 +12,11 @@ from math import inf
 from pinfold.explain.rules.remedies import RemedyFinder
 from pinfold.explain.rules.repeats import History, find_pause
 from pinfold.model.state import PodRecord
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.differences import RESIZE_REASONS, is_split
 from pinfold.policies.marks import to_affinities, with_new_allocation
 from pinfold.policies.pods.replicas import ReplicaListing, find_disruption, find_turn
 from pinfold.reconcile.eviction import Defect, EvictionRule, find_defect, kept
-from pinfold.reconcile.observation import DesiredPod
 
 _NOT_EVICTED = "pinfold does not evict the pod"
 _WITHOUT_RESIZES = f"{_NOT_EVICTED}: recreate it yourself, or set enforcement.eviction.resizes"

@@ -22,7 +22,8 @@ from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet, unplaced
+from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.reconcile.beside_kubelet import unplaced
 from pinfold.reconcile.edits import describe_rejected_edit
 from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import INVALID_PREFERENCE, Observation, Refused

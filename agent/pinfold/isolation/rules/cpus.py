@@ -10,7 +10,6 @@ unit's ancestors keep that CPU, and their other children are restricted instead.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -34,10 +33,6 @@ from pinfold.policies.host_confinement import (
 )
 
 DEFAULT_IRQ = "default"
-# A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
-# With cgroupsPerQOS: false there is no kubepods at all.
-_POD_CGROUP = re.compile(r"kubepods|^k8s\.io$|^(cri-containerd|crio)-[0-9a-f]{64}")
-_CONTAINER_UNIT = re.compile(r"(cri-containerd|crio)-[0-9a-f]{64}")
 
 
 class IsolationTarget(StrEnum):
@@ -332,20 +327,6 @@ def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -
         with suppress(CgroupNameError):
             found.add(KubepodsCgroup.from_cgroup_root(driver, root).path)
     return frozenset(found)
-
-
-def is_workload_cgroup(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> bool:
-    """Return whether this cgroup contains only pods' processes."""
-    return group in workloads or _POD_CGROUP.search(group.name) is not None
-
-
-def is_pod_unit(name: str, workloads: Iterable[PurePosixPath] = ()) -> bool:
-    """Return whether this is the name of a pod's slice or scope, or of its drop-in directory."""
-    if not name.endswith((".slice", ".scope", ".slice.d", ".scope.d")):
-        return False
-    if "kubepods" in name or _CONTAINER_UNIT.match(name):
-        return True
-    return any(group.suffix == ".slice" and name.startswith((f"{group.stem}-", group.name)) for group in workloads)
 
 
 def contains_workload_cgroup(group: PurePosixPath, workloads: Iterable[PurePosixPath]) -> bool:

@@ -11,7 +11,7 @@ from pinfold.enforcement.rules.verification import ContainerVerdict, Enforcement
 from pinfold.explain.rules.sharing import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask, union
 from pinfold.model.derived import IncrementalCache, reuse_equal_values
-from pinfold.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
+from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import MEMORY, ContainerKind, Pod, QOSClass, ResourceList
 from pinfold.model.problems import ProblemKind
 from pinfold.model.state import Grants, PodPhase, PodRecord, State, nodes_of
@@ -34,6 +34,7 @@ from pinfold.occupancy.annotations.status import (
     encode_agent_status,
     encode_pod_status,
 )
+from pinfold.occupancy.rules.values import StatusAnnotations
 from pinfold.policies.admission.placements import placements
 from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.eligibility import exclusive_requests_in_scope
@@ -43,9 +44,10 @@ from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.memorymanager.widened import add_mark
 from pinfold.policies.peak import sum_blocks
 from pinfold.policies.pods.qos import pod_qos
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.preferences import describe_unmet
 from pinfold.policies.room import free_for_new_pods
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
+from pinfold.reconcile.beside_kubelet import is_static_pod
 from pinfold.reconcile.late_starts import describe_unpinned_start
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 

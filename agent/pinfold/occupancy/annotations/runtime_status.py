@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 from pinfold.enforcement.rules.verification import NodeVerification
 from pinfold.model.devices import NO_DEVICES, NodeDevices
-from pinfold.model.occupancy import Pinning
 from pinfold.model.problems import Problem
 from pinfold.model.state import PodProblem
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
 
 

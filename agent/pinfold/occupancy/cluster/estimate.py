@@ -12,12 +12,16 @@ from itertools import count, islice
 
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import MAX_CPUS, MAX_NODES, CPUSet
-from pinfold.model.occupancy import Amounts, NodePolicies
 from pinfold.model.pod import CPU, is_memory
 from pinfold.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState
-from pinfold.occupancy.annotations.admission_inputs import AdmissionInputs
+from pinfold.occupancy.annotations.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
+from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
+from pinfold.occupancy.annotations.status import parse_annotation
+from pinfold.occupancy.cluster.nodes import ENABLE_STATUS, PublishedTopology
+from pinfold.occupancy.rules.values import Amounts, NodePolicies
 from pinfold.policies.managers import ManagerConfig, start
 from pinfold.policies.memorymanager.static import MemoryManager
+from pinfold.reconcile.records.decisions import with_core_facts
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 from pinfold.topology.machine import Machine, RawCPU, discover
 
@@ -76,3 +80,34 @@ def _build_numa_memory_state(numa_node: int, memory: Mapping[str, Amounts]) -> N
         name: MemoryTable(each.capacity, 0, each.allocatable, each.held, each.free) for name, each in memory.items()
     }
     return NUMANodeState(int(any(each.held for each in memory.values())), 1 << numa_node, tables)
+
+
+def get_admission_inputs(published: PublishedTopology) -> tuple[AdmissionInputs, tuple[str, ...]]:
+    """Return a node's admission inputs, and the reasons why they are only an estimate (empty if they are exact).
+
+    Raises BadInputError if the published data is invalid.
+    """
+    if published.admission:
+        try:
+            inputs = decode_admission_inputs(published.admission)
+        except BadInputError as error:
+            raise BadInputError(f"annotation {ADMISSION}: {error}") from error
+        return _with_core_facts(inputs, published.details), ()
+    assert published.policies is not None
+    why = f"the agent publishes only resource totals per NUMA node; {ENABLE_STATUS}"
+    inputs = estimate_admission_inputs(published.policies, published.zones)
+    return replace(_with_core_facts(inputs, ""), devices=estimate_devices(published.zones)), (why,)
+
+
+def _with_core_facts(inputs: AdmissionInputs, details: str) -> AdmissionInputs:
+    """Add what the allocation details say about the machine. Without them, no pod with CPU preferences fits."""
+    if '"machine"' in details:
+        try:
+            machine = with_core_facts(inputs.managers.machine, parse_annotation(details).get("machine"))
+        except BadInputError as error:
+            raise BadInputError(f"annotation {ALLOCATION_DETAILS}: {error}") from error
+    elif details:
+        return inputs
+    else:
+        machine = replace(inputs.managers.machine, is_described=False)
+    return replace(inputs, managers=replace(inputs.managers, machine=machine))

@@ -11,13 +11,14 @@ from enum import StrEnum
 from functools import lru_cache
 
 from pinfold.errors import BadInputError
-from pinfold.model.occupancy import STATUS_ANNOTATION, Amounts, NodePolicies
+from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.quantity import Quantity
 from pinfold.model.text.plurals import format_count
 from pinfold.occupancy.annotations.admission_inputs import ADMISSION
 from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
 from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, PodState, decode_agent_status
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
+from pinfold.occupancy.rules.values import Amounts, NodePolicies
 from pinfold.pods.formats.pods import JSONObject
 from pinfold.reconcile.startup_taint import STARTUP_TAINT
 from pinfold.support.display.table import format_age

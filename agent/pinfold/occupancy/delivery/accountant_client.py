@@ -25,7 +25,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from pinfold.errors import AgentError
-from pinfold.model.occupancy import Occupancy, PendingPod
+from pinfold.model.occupancy import PendingPod
 from pinfold.occupancy.delivery.newest_report import ReportMailbox
 from pinfold.occupancy.formats.report import (
     decode_priority_classes,
@@ -33,6 +33,7 @@ from pinfold.occupancy.formats.report import (
     encode_changes,
     encode_occupancy,
 )
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.policies.pods.priority_classes import PriorityClasses
 from pinfold.reconcile.queue_gate import QueueVerdict, question_of
 from pinfold.support.kube.access import AccessError

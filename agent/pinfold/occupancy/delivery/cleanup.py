@@ -7,11 +7,11 @@ from http import HTTPStatus
 from urllib.parse import quote
 
 from pinfold.model.occupancy import STATUS_ANNOTATION
-from pinfold.occupancy.delivery.options import MANAGER, MAX_ANSWER, MAX_LIST, encode_body, is_pod_update_denied
+from pinfold.occupancy.delivery.options import MANAGER, MAX_ANSWER, encode_body, is_pod_update_denied
 from pinfold.occupancy.formats.node_resource_topology import API_VERSION, PLURAL
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.kube.objects import decode_json
-from pinfold.support.kube.paged_list import Object, list_items
+from pinfold.support.kube.paged_list import MAX_LIST, Object, list_items
 
 AGENTS = "app.kubernetes.io/name=pinfold"
 DEVICE_PLUGINS = "app.kubernetes.io/name=pinfold-device-plugin"

@@ -21,11 +21,11 @@ from math import inf
 from typing import Any
 
 from pinfold.errors import AgentError
-from pinfold.model.occupancy import Occupancy
 from pinfold.occupancy.delivery.newest_report import ReportMailbox
 from pinfold.occupancy.delivery.options import WriterOptions
 from pinfold.occupancy.delivery.pod_annotations import NOT_PINNED, PLACEMENT, SHORTAGE, STATUS, PodAnnotationWriter
 from pinfold.occupancy.delivery.topology_object import TopologyObjectWriter
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.support.kube.access import AccessError, ConnectionSettings
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.process.worker import Worker, backoff_seconds

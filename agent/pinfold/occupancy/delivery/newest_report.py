@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from pinfold.model.occupancy import Occupancy
+from pinfold.occupancy.rules.values import Occupancy
 
 
 class ReportMailbox:

@@ -11,7 +11,6 @@ from pinfold.support.kube.client import StatusError
 
 MANAGER = "pinfold"
 MAX_ANSWER = 64 << 10
-MAX_LIST = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)

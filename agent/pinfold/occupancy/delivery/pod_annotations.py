@@ -19,13 +19,12 @@ from urllib.parse import quote
 
 from pinfold.errors import AgentError
 from pinfold.model.derived import IncrementalCache
-from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION, Occupancy, Pinning
+from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION
 from pinfold.model.text.plurals import format_count
 from pinfold.occupancy.delivery.newest_report import ReportMailbox
 from pinfold.occupancy.delivery.options import (
     MANAGER,
     MAX_ANSWER,
-    MAX_LIST,
     WriterConflictError,
     WriterOptions,
     encode_body,
@@ -33,11 +32,13 @@ from pinfold.occupancy.delivery.options import (
 )
 from pinfold.occupancy.formats.report import MEMORY_GROUPS, OBSERVED, encode_kai_annotations
 from pinfold.occupancy.rules.shortage import UNPLACED
+from pinfold.occupancy.rules.values import Occupancy, Pinning
 from pinfold.pods.formats.node_pods import uid_on_node
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.kube.list_reader import ListReader
 from pinfold.support.kube.objects import decode_json
+from pinfold.support.kube.paged_list import MAX_LIST
 from pinfold.support.process.worker import backoff_seconds
 
 _FOREIGN_WINDOW_SECONDS = 600.0  # a conflict is over once a correction has lasted this long

@@ -17,16 +17,8 @@ from typing import Any
 from urllib.parse import quote
 
 from pinfold.errors import AgentError
-from pinfold.model.occupancy import Occupancy
 from pinfold.occupancy.delivery.newest_report import ReportMailbox
-from pinfold.occupancy.delivery.options import (
-    MANAGER,
-    MAX_ANSWER,
-    MAX_LIST,
-    WriterConflictError,
-    WriterOptions,
-    encode_body,
-)
+from pinfold.occupancy.delivery.options import MANAGER, MAX_ANSWER, WriterConflictError, WriterOptions, encode_body
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from pinfold.occupancy.formats.node_resource_topology import (
     API_VERSION,
@@ -38,8 +30,10 @@ from pinfold.occupancy.formats.node_resource_topology import (
     is_emptied,
     offers_less,
 )
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.kube.objects import decode_json, get_metadata_string, uid_of
+from pinfold.support.kube.paged_list import MAX_LIST
 from pinfold.support.process.worker import backoff_seconds
 
 _CHECK_SECONDS = 60.0

@@ -17,9 +17,9 @@ from typing import Any
 
 from pinfold.errors import AgentError
 from pinfold.model.derived import IncrementalCache
-from pinfold.model.occupancy import Amounts, NodePolicies, Occupancy, Zone
 from pinfold.model.quantity import ZERO, Quantity
 from pinfold.occupancy.formats.report import zone_name
+from pinfold.occupancy.rules.values import Amounts, NodePolicies, Occupancy, Zone
 
 API_VERSION = "topology.node.k8s.io/v1alpha2"
 KIND = "NodeResourceTopology"

@@ -3,8 +3,8 @@
 See docs/concepts/reports.md. The accountant decodes reports in `pinfold.parts.queues.accounting.node_report`. CPU lists use
 the kernel's format, resource lists use Kubernetes quantities, and zone amounts are plain numbers of CPUs or bytes.
 
-To add a field to the report, declare it in `agent/pinfold/model/occupancy.py`, set it in
-`agent/pinfold/occupancy/rules/report.py`, and
+To add a field to the report, declare it in `../rules/values.py`, set it in
+`../rules/report.py`, and
 encode it here.
 """
 
@@ -16,23 +16,23 @@ from typing import Any
 
 from pinfold.model.cpuset import NodeMask, node_ids
 from pinfold.model.derived import IncrementalCache, find_changed_keys
-from pinfold.model.occupancy import (
+from pinfold.model.occupancy import PendingPod
+from pinfold.model.pod import ResourceList
+from pinfold.model.quantity import Quantity, QuantityFormat
+from pinfold.model.queue import PriorityClass
+from pinfold.model.state import Shortfall
+from pinfold.occupancy.rules.values import (
     Amounts,
     ContainerOccupancy,
     Held,
     Holdings,
     Occupancy,
-    PendingPod,
     PodOccupancy,
     ResizeReport,
     Shortage,
     Terms,
     Zone,
 )
-from pinfold.model.pod import ResourceList
-from pinfold.model.quantity import Quantity, QuantityFormat
-from pinfold.model.queue import PriorityClass
-from pinfold.model.state import Shortfall
 from pinfold.policies.pods.priority_classes import PriorityClasses
 from pinfold.reconcile.queue_gate import Answer, QueueVerdict
 from pinfold.support.parsing.fields import Field

@@ -15,9 +15,15 @@ from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, union
 from pinfold.model.derived import IncrementalCache, find_changed_keys
 from pinfold.model.device_counts import count_by_nodes, count_on_nodes
 from pinfold.model.devices import NO_DEVICES, DeviceNodes, NodeDevices
-from pinfold.model.occupancy import (
+from pinfold.model.occupancy import BoundPod
+from pinfold.model.pod import Pod, QOSClass, ResourceList, add
+from pinfold.model.quantity import ZERO, Quantity
+from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
+from pinfold.model.state import PodPhase, PodProblem, PodRecord, State
+from pinfold.model.versions import ResizeRule
+from pinfold.occupancy.rules.shortage import find_shortages
+from pinfold.occupancy.rules.values import (
     Amounts,
-    BoundPod,
     ContainerOccupancy,
     Held,
     Holdings,
@@ -29,12 +35,7 @@ from pinfold.model.occupancy import (
     Terms,
     Zone,
 )
-from pinfold.model.pod import Pod, QOSClass, ResourceList, add
-from pinfold.model.quantity import ZERO, Quantity
-from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
-from pinfold.model.state import PodPhase, PodProblem, PodRecord, State
-from pinfold.model.versions import ResizeRule
-from pinfold.occupancy.rules.shortage import find_shortages
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.available import available, unrequested
 from pinfold.policies.eligibility import has_slice
 from pinfold.policies.feature_gates import FeatureGates
@@ -57,7 +58,6 @@ from pinfold.policies.pods.sources import KUBELET_SOURCES
 from pinfold.policies.resize.state import as_status, effective_container_requests, effective_requests
 from pinfold.reconcile.beside_kubelet import is_static_pod
 from pinfold.reconcile.devices import is_awaiting
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.reconcile.queue_gate import MAX_GROUP_NAME
 from pinfold.topology.machine import Machine
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 
 from pinfold.explain.rules.details import asked_amounts
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, union_of
-from pinfold.model.occupancy import Shortage
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import Grants, PodPhase, PodRecord, Shortfall, State, nodes_of
+from pinfold.occupancy.rules.values import Shortage
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.differences import WHOLE_POD, Reason, find_differences, find_home
 from pinfold.policies.eligibility import has_slice

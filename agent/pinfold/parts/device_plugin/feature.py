@@ -12,8 +12,8 @@ from pinfold.config.schema import Config, DevicePluginSection
 from pinfold.config.setup.sources import node_name, resolve_apiserver_connection
 from pinfold.daemon.features import Feature
 from pinfold.errors import AgentError
-from pinfold.model.occupancy import Pinning
 from pinfold.model.problems import Problem, ProblemKind, advise
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.parts.device_plugin.directory import DEFAULT_DIRECTORY, PluginDirectory
 from pinfold.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
 from pinfold.status.node_view import NodeView

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from pinfold.occupancy.delivery.options import MAX_LIST
 from pinfold.parts.queues.formats.queue_objects import parse_rfc3339_time
 from pinfold.policies.pods.known_keys import find_meant_key
 from pinfold.reconcile.tokens.token_requests import NAMESPACE_LABEL, POLICY_NAME, AdmissionPolicy, NamespaceLabel
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.kube.objects import WRONG_SERVER_HINT, decode_json
-from pinfold.support.kube.paged_list import list_items
+from pinfold.support.kube.paged_list import MAX_LIST, list_items
 from pinfold.support.parsing.fields import Field, FieldError
 
 _API_PATHS = ("/apis/admissionregistration.k8s.io/v1", "/apis/admissionregistration.k8s.io/v1beta1")

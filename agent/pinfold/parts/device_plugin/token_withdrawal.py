@@ -13,11 +13,11 @@ from collections.abc import Callable
 from urllib.parse import quote
 
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.occupancy.delivery.options import MAX_ANSWER, MAX_LIST, encode_body
+from pinfold.occupancy.delivery.options import MAX_ANSWER, encode_body
 from pinfold.support.kube.active_pods import list_active_pods, requests_tokens
 from pinfold.support.kube.client import HTTPClient
 from pinfold.support.kube.objects import decode_json
-from pinfold.support.kube.paged_list import Object
+from pinfold.support.kube.paged_list import MAX_LIST, Object
 
 _BINDING_SECONDS = 1.0  # for a scheduler to see the change, and to bind the pods for which it has chosen the node
 _POLL_SECONDS = 0.25

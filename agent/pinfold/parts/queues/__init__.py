@@ -15,7 +15,7 @@ Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may be
 
 >>> from pinfold.pods.formats.pods import decode_pod
 >>> from pinfold.parts.queues.formats.queue_objects import QueueObjects
->>> from pinfold.model.queue import ClusterNode, PodGroup, Queue, ResourceQuantities
+>>> from pinfold.parts.queues.values import ClusterNode, PodGroup, Queue, ResourceQuantities
 >>> from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 >>> from pinfold.parts.queues.accounting.resize_check import decide
 >>> def pod(cpu):

@@ -15,9 +15,9 @@ from typing import Any
 from pinfold.model.derived import without_keys
 from pinfold.model.pod import DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE, GRANTED_PREFERENCES, Pod
 from pinfold.model.state import PodRecord
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.kai import gpu_request
 from pinfold.policies.pods.partitions import is_partitioned
-from pinfold.reconcile.observation import DesiredPod
 
 _ADDED_BY_AGENT = (GRANTED_PREFERENCES, DEVICE_NUMA_NODE, DEVICE_NUMA_ERROR)
 _MAX_SPELLINGS = 16  # of one map: every mix of null and "" in four keys

@@ -26,6 +26,7 @@ from pinfold.model.problems import BUG_HINT, UNKNOWN_POD, as_agent_error
 from pinfold.model.quantity import Quantity
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.text.safe_text import visible
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.fingerprints import hash_manifest
 from pinfold.pods.formats.pods import PodError, decode_pod, describe
 from pinfold.pods.lint.fields import is_invalid_resources_key, unknown_fields
@@ -33,7 +34,6 @@ from pinfold.pods.lint.metadata import UNCHECKED_KEYS, lint_manifest_metadata
 from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.known_keys import Place
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.support.parsing.documents import (
     MAX_BYTES,
     MAX_NODES,

@@ -17,15 +17,14 @@ from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.problems import Problem, ProblemKind, describe_failure, limit_problems
 from pinfold.model.queue import QUEUE_LABEL
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import NodePod, decode_node_pod, without_details
 from pinfold.pods.formats.pods import describe
 from pinfold.pods.lint.metadata import is_problem, lint_metadata
 from pinfold.pods.lint.resources import LintFinding
 from pinfold.pods.sources.source import SourceView
 from pinfold.policies.pods.metadata import used_annotations, used_labels
-from pinfold.policies.pods.sources import source_traits
-from pinfold.reconcile.beside_kubelet import CONFIG_SOURCE
-from pinfold.reconcile.observation import DesiredPod
+from pinfold.policies.pods.sources import CONFIG_SOURCE, source_traits
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.objects import uid_of
 

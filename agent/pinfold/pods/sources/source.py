@@ -20,11 +20,10 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.derived import find_changed_keys, find_changed_slices
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem
+from pinfold.pods.desired import DesiredPod, is_plain_shared_pod
 from pinfold.pods.lint.resources import LintFinding
 from pinfold.policies.pods.metadata import with_decision_metadata
 from pinfold.policies.resize.state import same_sizes
-from pinfold.reconcile.desired import is_plain_shared_pod
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.support.process.worker import RetryLoop
 
 _log = logging.getLogger("pinfold")

@@ -32,3 +32,11 @@ KUBELET_SOURCES = frozenset(name for name, traits in _SOURCES.items() if traits.
 def source_traits(name: str) -> SourceTraits:
     """Return the properties of a pod source. An unknown name, which a state file can contain, has none."""
     return _SOURCES.get(name, _MANIFESTS)
+
+
+CONFIG_SOURCE = "kubernetes.io/config.source"  # "api" if the kubelet has the pod from the API server
+
+
+def admitted_by_kubelet(source: str) -> bool:
+    """Return whether this pod source reports pods that a kubelet has already admitted."""
+    return source in KUBELET_SOURCES

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, TypeAlias
 
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.state import Blocks, Grants
 from pinfold.policies.managers import ManagerConfig, Managers, StartError, start
-from pinfold.tools.replay.runner import JSONObject
-from pinfold.topology.machine import Machine
+from pinfold.support.parsing.fields import Field
+from pinfold.topology.machine import Machine, RawCPU, discover
 
 
 def decode_config(config: JSONObject) -> ManagerConfig:
@@ -89,3 +90,21 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
 def _encode_memory_blocks(blocks: Blocks) -> list[list[Any]]:
     """Encode memory blocks as `[type, size, [nodes]]`."""
     return [[block.type, block.size, list(node_ids(block.nodes))] for block in blocks]
+
+
+JSONObject: TypeAlias = Mapping[str, Any]
+
+
+def decode_machine(record: JSONObject) -> Machine:
+    """Decode the `input` of a `topology` record."""
+    cpus = [RawCPU(c["id"], c["core"], c["socket"], c["numa"], c.get("uncore")) for c in record["cpus"]]
+    machine = Machine(
+        topology=discover(cpus),
+        numa_memory={int(node): dict(amounts) for node, amounts in (record.get("numa_memory") or {}).items()},
+        distances={int(node): tuple(row) for node, row in (record.get("distances") or {}).items()},
+    )
+    if "core_types" not in record and "has_l3" not in record:
+        return machine
+    from pinfold.reconcile.records.decisions import with_core_facts  # most kinds of record need none of its imports
+
+    return with_core_facts(machine, Field(record))

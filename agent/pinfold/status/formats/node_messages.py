@@ -8,9 +8,9 @@ from typing import Any
 from pinfold.enforcement.rules.verification import ContainerVerdict
 from pinfold.model.cpuset import node_ids
 from pinfold.model.isolation import Isolation
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.state import Affinity, Blocks, Grants, PodProblem, PodRecord, State
 from pinfold.model.status_keys import NUMAEntry, RejectedPodEntry, Status
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.policies.admission.placements import placements
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.qos import pod_qos

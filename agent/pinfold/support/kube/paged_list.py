@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pinfold.occupancy.delivery.options import MAX_LIST
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.client import HTTPClient
 from pinfold.support.kube.objects import decode_json
 from pinfold.support.parsing.pagination import read_pages
+
+MAX_LIST = 64 << 20
+
 
 Object = Mapping[str, Any]
 _PAGE = 250

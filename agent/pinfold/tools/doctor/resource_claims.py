@@ -8,19 +8,13 @@ from pathlib import Path
 
 from pinfold.config.schema import Config
 from pinfold.config.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
+from pinfold.daemon.observe.resource_claims import list_numa_nodes_with_cpus
 from pinfold.errors import AgentError
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.formats.resource_claims import decode_resource_slice
 from pinfold.reconcile.claimed_devices import index_slices
 from pinfold.tools.doctor.node import CheckResult, Severity
 from pinfold.topology.machine import Machine
-
-NO_API_SERVER = "the agent has no connection to the API server; set sources.apiserver"
-
-
-def list_numa_nodes_with_cpus(machine: Machine) -> frozenset[int]:
-    """Return the NUMA nodes beside whose devices a pod can get CPUs."""
-    return frozenset(node for node, cpus in machine.topology.numa_masks.items() if cpus)
 
 
 def check_claimable_devices(config: Config, machine: Machine) -> Iterator[CheckResult]:

@@ -26,12 +26,11 @@ from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, C
 from pinfold.daemon.decide.rules import build_local_rules, read_machine
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
-from pinfold.occupancy.delivery.options import MAX_LIST
 from pinfold.startup.kubelet_devices import kubelet_topology, migration_warnings
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.client import HTTPClient
 from pinfold.support.kube.objects import decode_json
-from pinfold.support.kube.paged_list import Object, list_items
+from pinfold.support.kube.paged_list import MAX_LIST, Object, list_items
 from pinfold.support.log import log_event
 from pinfold.tools.doctor.kubelet_dependents import warn_about_dependent_programs
 from pinfold.tools.migration.exporting import (

@@ -26,8 +26,8 @@ from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.records.decisions import decode_devices, decode_reservations
-from pinfold.reconcile.records.node import cpu_facts, decode_config, encode_grants, start_or_error
-from pinfold.tools.replay.runner import Context, JSONObject
+from pinfold.reconcile.records.node import JSONObject, cpu_facts, decode_config, encode_grants, start_or_error
+from pinfold.tools.replay.runner import Context
 from pinfold.topology.machine import Machine
 
 _NOT_STARTED_OUTCOME = {

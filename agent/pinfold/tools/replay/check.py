@@ -28,7 +28,8 @@ from pinfold.policies.allocation.pod_level import POD_SCOPE_REJECTION
 from pinfold.policies.allocation.scopes import NO_LOCALITY
 from pinfold.policies.cpumanager.static import exclusive_cpus
 from pinfold.policies.refusal import TopologyAffinityError
-from pinfold.tools.replay.runner import BAD_RECORD, JSONObject
+from pinfold.reconcile.records.node import JSONObject
+from pinfold.tools.replay.runner import BAD_RECORD
 
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")
 # The details that pinfold appends to the kubelet's rejection messages. Their wording can differ between versions.

@@ -21,8 +21,9 @@ from pinfold.policies.pods.requests import (
     resize_deferred,
     resize_infeasible,
 )
+from pinfold.reconcile.records.node import JSONObject
 from pinfold.support.parsing.fields import Field
-from pinfold.tools.replay.runner import Context, JSONObject
+from pinfold.tools.replay.runner import Context
 
 _BOOLEAN_OPTIONS = (
     "use_status_resources",

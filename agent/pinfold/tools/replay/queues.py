@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from pinfold.model.queue import DEFAULT_QUEUE_PRIORITY, RESOURCES, Queue, QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.display.encode import number
 from pinfold.parts.queues.display.encode import quantities as by_resource
 from pinfold.parts.queues.formats.queue_objects import decode_pod_group, decode_priority_class, decode_queue
@@ -24,8 +23,17 @@ from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, 
 from pinfold.parts.queues.rules.resize_admission import Rejection, ResizeOptions, decide_resize
 from pinfold.parts.queues.rules.tree import build
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import (
+    DEFAULT_QUEUE_PRIORITY,
+    RESOURCES,
+    Queue,
+    QueueShare,
+    QueueShares,
+    ResourceQuantities,
+)
 from pinfold.pods.formats.pods import decode_pod
-from pinfold.tools.replay.runner import Context, JSONObject
+from pinfold.reconcile.records.node import JSONObject
+from pinfold.tools.replay.runner import Context
 
 
 def _decode_quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:

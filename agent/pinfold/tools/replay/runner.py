@@ -13,10 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
 from pinfold.errors import AgentError, BadInputError
-from pinfold.support.parsing.fields import Field
-from pinfold.topology.machine import Machine, RawCPU, discover
-
-JSONObject: TypeAlias = Mapping[str, Any]
+from pinfold.reconcile.records.node import JSONObject, decode_machine
+from pinfold.topology.machine import Machine
 
 _FUNCTIONS: Mapping[str, str] = {
     "topology": "topology:replay",
@@ -63,21 +61,6 @@ class Context:
 
 
 Handler: TypeAlias = Callable[[JSONObject, Context], Mapping[str, Any]]
-
-
-def decode_machine(record: JSONObject) -> Machine:
-    """Decode the `input` of a `topology` record."""
-    cpus = [RawCPU(c["id"], c["core"], c["socket"], c["numa"], c.get("uncore")) for c in record["cpus"]]
-    machine = Machine(
-        topology=discover(cpus),
-        numa_memory={int(node): dict(amounts) for node, amounts in (record.get("numa_memory") or {}).items()},
-        distances={int(node): tuple(row) for node, row in (record.get("distances") or {}).items()},
-    )
-    if "core_types" not in record and "has_l3" not in record:
-        return machine
-    from pinfold.reconcile.records.decisions import with_core_facts  # most kinds of record need none of its imports
-
-    return with_core_facts(machine, Field(record))
 
 
 def handler(kind: str) -> Handler | None:

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from pinfold.policies.grants import fresh
-from pinfold.reconcile.records.node import cpu_facts, decode_config, start_or_error
-from pinfold.tools.replay.runner import Context, JSONObject
+from pinfold.reconcile.records.node import JSONObject, cpu_facts, decode_config, start_or_error
+from pinfold.tools.replay.runner import Context
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:

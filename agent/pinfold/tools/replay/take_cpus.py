@@ -8,7 +8,8 @@ from typing import Any
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs, PickOptions, take_cpus
-from pinfold.tools.replay.runner import Context, JSONObject
+from pinfold.reconcile.records.node import JSONObject
+from pinfold.tools.replay.runner import Context
 
 
 def _read_two_valued_field(record_input: JSONObject, field: str, true_value: str, false_value: str) -> bool:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pinfold.tools.replay.runner import Context, JSONObject, decode_machine
+from pinfold.reconcile.records.node import JSONObject, decode_machine
+from pinfold.tools.replay.runner import Context
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:

@@ -9,12 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.queues.fleet.objects import Fleet
-from pinfold.model.queue import PodGroup, PriorityClass
+from pinfold.model.queue import PriorityClass
 from pinfold.parts.queues.accounting.known_objects import KnownObjects, compare
 from pinfold.parts.queues.accounting.node_report import NodeReport
 from pinfold.parts.queues.accounting.watched_pods import WatchedPodDecoder
 from pinfold.parts.queues.formats.queue_objects import QueueObjects, decode_objects
 from pinfold.parts.queues.rules.workloads import Directory, changed_groups, slim
+from pinfold.parts.queues.values import PodGroup
 from tests.parts.queues.accountant.clusters import EPOCH, Clock, node, pod, pod_group, queue, report, service
 
 GROUPS = 120  # more than one batch

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import ClusterNode, PodGroup, Preemptibility, PriorityClass, Queue
+from pinfold.model.queue import Preemptibility, PriorityClass
 from pinfold.model.state import Epoch
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.accounting.ledger import LedgerOptions
@@ -17,6 +17,7 @@ from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.charge import NANO, QueueAmounts
 from pinfold.parts.queues.rules.resize_admission import ResizeReason
+from pinfold.parts.queues.values import ClusterNode, PodGroup, Queue
 from tests.harness.html_outline import Outline
 from tests.parts.queues.build import queue
 from tests.parts.queues.pods import pod

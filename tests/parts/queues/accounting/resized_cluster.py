@@ -12,13 +12,14 @@ from operator import le
 from random import Random
 from typing import Any
 
-from pinfold.model.queue import PodGroup, Preemptibility
+from pinfold.model.queue import Preemptibility
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.accounting.ledger import LedgerOptions
 from pinfold.parts.queues.accounting.resize_check import decide
 from pinfold.parts.queues.accounting.watched_pods import WatchedPodDecoder
 from pinfold.parts.queues.formats.queue_objects import QueueObjects, decode_node
 from pinfold.parts.queues.rules.resize_admission import ResizeAnswer
+from pinfold.parts.queues.values import PodGroup
 from pinfold.pods.formats.pods import decode_pod
 from tests.parts.queues.build import queue
 

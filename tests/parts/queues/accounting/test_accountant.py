@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from pinfold.model.occupancy import GPUMemory
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import PodGroup, PriorityClass, QueueStatus
+from pinfold.model.queue import PriorityClass
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.accounting.known_objects import pod_changes
 from pinfold.parts.queues.accounting.node_report import decode_report, encode_report
@@ -21,6 +21,7 @@ from pinfold.parts.queues.accounting.view import captured_jobs, jobs_of_capture
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.charge import NANO, QueueAmounts
 from pinfold.parts.queues.rules.resize_admission import ResizeReason
+from pinfold.parts.queues.values import PodGroup, QueueStatus
 from tests.parts.queues.accounting.accountants import (
     NODES,
     QUEUES,

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import ClusterNode
 from pinfold.parts.queues.accounting.accountant import Accountant
 from pinfold.parts.queues.accounting.node_report import NodeReport, decode_report, encode_report
 from pinfold.parts.queues.accounting.sources import Taken
 from pinfold.parts.queues.accounting.view import capture, view_of
 from pinfold.parts.queues.rules.charge import NANO
+from pinfold.parts.queues.values import ClusterNode
 from tests.parts.queues.accounting.accountants import CORES, EPOCH, accountant, objects, reported
 from tests.parts.queues.accounting.node_reports import changes
 

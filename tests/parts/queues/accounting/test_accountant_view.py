@@ -8,11 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import ClusterNode, PodGroup, Preemptibility, Queue, QueueStatus, ResourceQuantities
+from pinfold.model.queue import Preemptibility
 from pinfold.parts.queues.accounting.accountant import Accountant
 from pinfold.parts.queues.accounting.view import AccountantView, capture, view_of
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.values import ClusterNode, PodGroup, Queue, QueueStatus, ResourceQuantities
 from tests.parts.queues.accounting.accountants import (
     CORES,
     accountant,

@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import QueueStatus
 from pinfold.parts.queues.accounting.ledger import (
     Ledger,
     LedgerOptions,
@@ -23,6 +22,7 @@ from pinfold.parts.queues.accounting.queue_status import StatusWatch
 from pinfold.parts.queues.rules.charge import Totals
 from pinfold.parts.queues.rules.resize_admission import QueueCharge, ResizeOptions, ResizeReason
 from pinfold.parts.queues.rules.tree import build
+from pinfold.parts.queues.values import QueueStatus
 from tests.parts.queues.build import queue
 from tests.parts.queues.pods import pod
 from tests.parts.queues.rules.ledgers import cores, directory_of, grow

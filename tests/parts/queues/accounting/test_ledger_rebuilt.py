@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import ClusterNode
 from pinfold.parts.queues.accounting.accountant import Accountant
 from pinfold.parts.queues.accounting.known_objects import PodChanges
 from pinfold.parts.queues.accounting.ledger_watch import CATCH_UP_SECONDS
@@ -19,6 +18,7 @@ from pinfold.parts.queues.accounting.resize_check import Unready, decide
 from pinfold.parts.queues.accounting.sources import Taken
 from pinfold.parts.queues.rules.charge import NANO
 from pinfold.parts.queues.rules.resize_admission import ResizeReason
+from pinfold.parts.queues.values import ClusterNode
 from tests.parts.queues.accounting.accountants import CORES, EPOCH, NODES, accountant, full, objects, reported, resize
 from tests.parts.queues.pods import pod
 

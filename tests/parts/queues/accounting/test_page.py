@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from pinfold.model.pod import ContainerStatus, PodCondition, PodStatus
-from pinfold.model.queue import Queue
 from pinfold.model.state import ResizeState
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.accounting.activity import capture_activity, find_activity
@@ -17,6 +16,7 @@ from pinfold.parts.queues.accounting.node_report import decode_report, encode_re
 from pinfold.parts.queues.accounting.view import AccountantView
 from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.formats.queue_objects import decode_objects
+from pinfold.parts.queues.values import Queue
 from tests.harness.html_outline import Outline
 from tests.parts.queues.accounting.accountants import (
     accountant,

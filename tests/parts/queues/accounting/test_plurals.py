@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.model.queue import ResourceName
 from pinfold.parts.queues.accounting.ledger import Ledger, LedgerOptions
 from pinfold.parts.queues.rules.quantities import format_amount
+from pinfold.parts.queues.values import ResourceName
 from tests.parts.queues import build
 from tests.parts.queues.accounting.accountants import accountant, report_all_nodes, shown, view
 from tests.parts.queues.manifests import node, queue, run, template, workload

@@ -8,7 +8,6 @@ import pytest
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import ResourceQuantities
 from pinfold.parts.queues.accounting.what_if import (
     DEFAULT_ROUNDS,
     MAX_BYTES,
@@ -20,6 +19,7 @@ from pinfold.parts.queues.accounting.what_if import (
     resized,
 )
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.values import ResourceQuantities
 from tests.harness.pods import app, pod, sized, spelt
 
 WEB = pod(app("cpu=1 memory=1Gi", name="app"), app("cpu=2", name="log"))

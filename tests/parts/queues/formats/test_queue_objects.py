@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
-from pinfold.model.queue import PodGroup, Preemptibility, PriorityClass, ResourceQuantities
+from pinfold.model.queue import Preemptibility, PriorityClass
 from pinfold.parts.queues.formats.queue_objects import QueueObjectError, decode_objects, decode_pod_group, decode_queue
+from pinfold.parts.queues.values import PodGroup, ResourceQuantities
 
 
 def obj(kind: str, name: object = "a", api: str = "scheduling.run.ai/v2", **more: object) -> dict[str, Any]:

@@ -15,7 +15,6 @@ import pytest
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import QueueShare, ResourceQuantities
 from pinfold.model.state import EMPTY_STATE, PodRecord
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
@@ -23,6 +22,7 @@ from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.host.gate import HostQueues
 from pinfold.parts.queues.rules.fair_share import with_fair_shares
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.values import QueueShare, ResourceQuantities
 from pinfold.parts.teams.rules.reclaim import decide_evictions
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial
 from pinfold.policies.admission.pod import admit_pod

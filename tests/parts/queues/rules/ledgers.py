@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pinfold.model.queue import PodGroup, Preemptibility, Queue
+from pinfold.model.queue import Preemptibility
 from pinfold.parts.queues.accounting.ledger import Ledger, LedgerOptions, admit
 from pinfold.parts.queues.rules.resize_admission import CPUMemory, QueueCharge, ResizeAnswer, ResizeOptions
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import PodGroup, Queue
 from tests.parts.queues.pods import pod
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
-from pinfold.model.queue import QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims
+from pinfold.parts.queues.values import QueueShare, QueueShares, ResourceQuantities
 
 
 class _Claim:

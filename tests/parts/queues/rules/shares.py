@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from pinfold.model.queue import QueueShare
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.tree import build
+from pinfold.parts.queues.values import QueueShare
 from tests.parts.queues.build import amounts, by_name, queue, share
 
 DEFAULTS = QueueOptions()

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PodGroup, Preemptibility, Queue
+from pinfold.model.queue import Preemptibility
 from pinfold.model.state import Epoch
 from pinfold.parts.queues.accounting.sources import UNPLACED, Accounting, Taken
 from pinfold.parts.queues.rules.capacity import violations
@@ -26,6 +26,7 @@ from pinfold.parts.queues.rules.options import Profile
 from pinfold.parts.queues.rules.resize_admission import BoundKind, CPUMemory
 from pinfold.parts.queues.rules.tree import QueueTree, build
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import PodGroup, Queue
 from pinfold.pods.formats.pods import decode_pod
 from tests.parts.queues.build import amounts, queue
 

@@ -8,11 +8,11 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import Queue, QueueShare, ResourceQuantities
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, reclaimable
 from pinfold.parts.queues.rules.tree import build
+from pinfold.parts.queues.values import Queue, QueueShare, ResourceQuantities
 from tests.parts.queues.rules.reference import reference_fair_shares, reference_reclaimable
 
 AMOUNTS = (-1.0, 0.0, 0.1, 0.3, 1.0, 2.0, 2.5, 7.0, 1e9)

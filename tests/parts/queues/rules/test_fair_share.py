@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import RESOURCES, Queue, QueueShare, ResourceQuantities
 from pinfold.parts.queues.rules.derivation import QueueRule
 from pinfold.parts.queues.rules.fair_share import FairShares, divide_cluster
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.quantities import requestable
 from pinfold.parts.queues.rules.tree import build
+from pinfold.parts.queues.values import RESOURCES, Queue, QueueShare, ResourceQuantities
 from tests.parts.queues.build import amounts, by_name, share
 from tests.parts.queues.rules.shares import gpus, requesting_queue
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import ResourceQuantities
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.order import Contender, OrderRule, compare, in_order
+from pinfold.parts.queues.values import ResourceQuantities
 from tests.parts.queues.build import amounts, queue, share
 
 TOTAL = ResourceQuantities(8000.0, 64e9, 8.0)

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from pinfold.model.queue import PodGroup, Preemptibility
+from pinfold.model.queue import Preemptibility
 from pinfold.parts.queues.formats.queue_objects import QueueObjects, decode_objects
 from pinfold.parts.queues.rules.options import Profile
 from pinfold.parts.queues.simulator.completion import completed
 from pinfold.parts.queues.simulator.shards import part_of
+from pinfold.parts.queues.values import PodGroup
 from tests.parts.queues.manifests import QUEUE, Document, answer, node, pod, queue, run, template, workload
 
 CLASS, PREEMPTIBILITY, POOL = "priorityClassName", "kai.scheduler/preemptibility", "kai.scheduler/node-pool"

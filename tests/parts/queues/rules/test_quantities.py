@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from pinfold.model.quantity import QuantityError
-from pinfold.model.queue import ResourceName, ResourceQuantities
 from pinfold.parts.queues.rules.quantities import (
     allocatable,
     exceeds,
@@ -16,6 +15,7 @@ from pinfold.parts.queues.rules.quantities import (
     parse_total,
     requestable,
 )
+from pinfold.parts.queues.values import ResourceName, ResourceQuantities
 from tests.parts.queues.build import amounts, queue, share
 
 CPU, MEMORY, GPU = ResourceName

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import QueueShare
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.values import QueueShare
 from tests.harness.contended_queues import contended_cluster
 from tests.parts.queues.manifests import Document, answer, gpu_shares, run
 from tests.parts.queues.rules.shares import gpus, requesting_queue

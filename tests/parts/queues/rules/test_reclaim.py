@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from pinfold.errors import BadInputError
-from pinfold.model.queue import QueueShare, ResourceName, ResourceQuantities
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.reclaim import (
@@ -21,6 +20,7 @@ from pinfold.parts.queues.rules.reclaim import (
     reclaimable,
 )
 from pinfold.parts.queues.rules.reclaim_decision import decide_reclaim
+from pinfold.parts.queues.values import QueueShare, ResourceName, ResourceQuantities
 from tests.parts.queues.build import amounts, by_name, queue, share
 
 OFF = QueueOptions()

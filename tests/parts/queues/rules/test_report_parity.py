@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from pinfold.model.pod import Pod, PodStatus, ResourceList
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import PodGroup, Preemptibility
+from pinfold.model.queue import Preemptibility
 from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.occupancy.formats.report import encode_occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
@@ -23,6 +23,7 @@ from pinfold.parts.queues.accounting.node_report import (
 )
 from pinfold.parts.queues.rules.charge import NANO, ChargeOptions, PodCharge, pod_charge
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import PodGroup
 from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import pod_preemptibility

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pinfold.model.pod import Pod, PodCondition
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import PodGroup, Preemptibility, Queue, QueueStatus, ResourceQuantities
+from pinfold.model.queue import Preemptibility
 from pinfold.parts.queues.rules.derivation import QueueRule
 from pinfold.parts.queues.rules.resize_admission import (
     AdmissionMode,
@@ -23,6 +23,7 @@ from pinfold.parts.queues.rules.resize_admission import (
     is_allocated,
 )
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import PodGroup, Queue, QueueStatus, ResourceQuantities
 from tests.parts.queues.build import queue
 from tests.parts.queues.pods import Sizes, pod
 

@@ -12,13 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import UNLIMITED, Queue, QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.quantities import plus
 from pinfold.parts.queues.rules.reclaim import Reclaimer, Strategy, Victims, level_queues, reclaimable
 from pinfold.parts.queues.rules.reclaim_decision import TakeBackKind, after_reclaim, decide_reclaim, take_backs
 from pinfold.parts.queues.rules.tree import ancestry, build
+from pinfold.parts.queues.values import UNLIMITED, Queue, QueueShare, QueueShares, ResourceQuantities
 from tests.parts.queues.build import amounts, by_name, queue, share
 
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)

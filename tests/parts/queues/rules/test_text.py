@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PodGroup
 from pinfold.parts.queues.display.text import fair_share_lines, resize_lines, tree_lines
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.resize_admission import CPUMemory, ResizeOptions, decide_resize
 from pinfold.parts.queues.rules.tree import build
 from pinfold.parts.queues.rules.workloads import Directory
+from pinfold.parts.queues.values import PodGroup
 from pinfold.pods.formats.pods import decode_pod
 from tests.parts.queues.build import amounts, by_name, queue, share
 

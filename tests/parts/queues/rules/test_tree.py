@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from pinfold.model.queue import Queue, QueueShare, ResourceQuantities
 from pinfold.parts.queues.rules.tree import QueueRefusal, ancestry, build
+from pinfold.parts.queues.values import Queue, QueueShare, ResourceQuantities
 from tests.parts.queues.build import queue
 
 

@@ -7,10 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PodGroup, Preemptibility, PriorityClass
+from pinfold.model.queue import Preemptibility, PriorityClass
 from pinfold.parts.queues.rules.charge import ChargeOptions, pod_charge
 from pinfold.parts.queues.rules.resize_admission import growth
 from pinfold.parts.queues.rules.workloads import Directory, is_preemptible, pod_group_of, queue_of, slim
+from pinfold.parts.queues.values import PodGroup
 from tests.parts.queues.pods import pod
 
 CLASSES = [PriorityClass("train", 50), PriorityClass("build", 100), PriorityClass("default", 75, global_default=True)]

@@ -6,8 +6,8 @@ from random import Random
 
 from hypothesis import strategies as st
 
-from pinfold.model.queue import ZERO, Queue
 from pinfold.parts.queues.simulator.jobs import Job
+from pinfold.parts.queues.values import ZERO, Queue
 from tests.parts.queues.build import amounts, queue
 
 

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pinfold.model.queue import Queue
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.reclaim import Strategy
@@ -19,6 +18,7 @@ from pinfold.parts.queues.simulator.room import Room
 from pinfold.parts.queues.simulator.shards import part_of
 from pinfold.parts.queues.simulator.simulation import charged, simulate
 from pinfold.parts.queues.simulator.snapshot import take_snapshot, unallocated
+from pinfold.parts.queues.values import Queue
 from tests.parts.queues.build import amounts
 from tests.parts.queues.simulator.cycles import answer, job, node, play, queue, read, victims
 from tests.parts.queues.simulator.random_clusters import worlds

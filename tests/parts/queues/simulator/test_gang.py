@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from pinfold.model.queue import PodGroup, Subgroup
 from pinfold.parts.queues.simulator.gang import (
     beyond_minimum,
     core_of,
@@ -17,6 +16,7 @@ from pinfold.parts.queues.simulator.gang import (
     next_to_start,
 )
 from pinfold.parts.queues.simulator.room import JobPod
+from pinfold.parts.queues.values import PodGroup, Subgroup
 from tests.parts.queues.build import amounts
 
 REPLICAS = tuple(Subgroup(f"r{number}", min_member=2) for number in range(4))

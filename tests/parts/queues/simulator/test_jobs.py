@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import ZERO, PodGroup, ResourceQuantities
 from pinfold.parts.queues.rules.charge import ChargeOptions
 from pinfold.parts.queues.rules.options import Profile
 from pinfold.parts.queues.rules.workloads import Directory
 from pinfold.parts.queues.simulator.jobs import Job, job_named, jobs_of_members, members_of
 from pinfold.parts.queues.simulator.room import JobPod
+from pinfold.parts.queues.values import ZERO, PodGroup, ResourceQuantities
 from pinfold.pods.formats.pods import decode_pod
 
 GROUPS = Directory.of(pod_groups=[PodGroup("ns", "pg", "team", min_member=2)])

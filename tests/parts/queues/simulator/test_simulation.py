@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.model.queue import Queue
 from pinfold.parts.queues.formats.queue_objects import decode_objects
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.reclaim import Strategy
@@ -15,6 +14,7 @@ from pinfold.parts.queues.rules.tree import build
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.simulation import SimulationOutcome, simulate
 from pinfold.parts.queues.simulator.snapshot import take_snapshot
+from pinfold.parts.queues.values import Queue
 from tests.parts.queues.build import amounts, queue
 from tests.parts.queues.simulator.random_clusters import pending_job, running_job, worlds
 from tests.parts.queues.simulator.recorded_cycles import objects_of

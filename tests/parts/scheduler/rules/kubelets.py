@@ -9,9 +9,10 @@ from pinfold.model.devices import NodeDevices
 from pinfold.model.state import Resize, ResizeState
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.parts.scheduler.rules.placement import PodPlacer, decode_pending_pod
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.tokens.cpu_tokens import decide_tokens
 from tests.harness.nodes import named
 from tests.harness.pods import app

@@ -11,13 +11,13 @@ import pytest
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
-from pinfold.model.occupancy import Pinning
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.state import Resize, ResizeState
 from pinfold.occupancy.annotations import allocations
 from pinfold.occupancy.annotations.admission_inputs import ADMISSION
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
 from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.parts.scheduler.rules.forecast import AWAITS_REPORT, PREEMPTING
 from pinfold.parts.scheduler.rules.placement import UNREADABLE, UNREPORTED_SECONDS, PodPlacer
 from pinfold.parts.scheduler.rules.room import NO_CPUS, NO_NUMA_NODE

@@ -15,13 +15,14 @@ import pytest
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, Queue, ResourceQuantities
+from pinfold.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 from pinfold.model.state import EMPTY_STATE, PodRecord
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.host.gate import HostQueues
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.values import PodGroup, Queue, ResourceQuantities
 from pinfold.parts.teams.rules.reclaim import decide_evictions
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial
 from pinfold.policies.admission.pod import admit_pod

@@ -16,7 +16,6 @@ from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import read_machine
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.occupancy import Pinning
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.occupancy.annotations.admission_inputs import (
     ADMISSION,
@@ -26,6 +25,7 @@ from pinfold.occupancy.annotations.admission_inputs import (
 )
 from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
 from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.parts.queues.formats.queue_objects import decode_node
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, start

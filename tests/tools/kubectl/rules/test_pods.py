@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from pinfold.enforcement.rules.verification import APPLIED, ContainerVerdict, EnforcementStatus, NodeVerification
-from pinfold.model.occupancy import STATUS_ANNOTATION, Pinning
+from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.occupancy.cluster.nodes import FleetNode
 from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.occupancy.rules.values import Pinning
 from pinfold.pods.formats.node_pods import MIRROR
 from pinfold.reconcile.decide import start_container
 from pinfold.tools.kubectl.rules.output import build_pod_output

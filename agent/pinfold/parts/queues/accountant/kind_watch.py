@@ -14,7 +14,7 @@ from math import inf
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import QUEUE_LABEL, PodGroup
+from pinfold.model.queue import QUEUE_LABEL
 from pinfold.parts.queues.accounting.watched_pods import WatchedPodDecoder
 from pinfold.parts.queues.formats.dra_gpus import CLAIM, DRA_API, SLICE, GPUCount
 from pinfold.parts.queues.formats.invalid_objects import InvalidObject
@@ -30,6 +30,7 @@ from pinfold.parts.queues.formats.queue_objects import (
 )
 from pinfold.parts.queues.formats.queue_warnings import BoundsEffect
 from pinfold.parts.queues.rules.workloads import kept_once
+from pinfold.parts.queues.values import PodGroup
 from pinfold.support.kube.access import AccessError, ConnectionSettings
 from pinfold.support.kube.client import StatusError
 from pinfold.support.kube.list_watch import ListLimits

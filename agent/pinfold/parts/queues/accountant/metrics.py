@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from pinfold.model.queue import RESOURCES, UNLIMITED, Queue, QueueShare, QueueShares
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.sources import Taken
 from pinfold.parts.queues.accounting.view import AccountantView
 from pinfold.parts.queues.rules.charge import QueueTotals
 from pinfold.parts.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeReason
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, Queue, QueueShare, QueueShares
 from pinfold.status.metrics import (
     CONTENT_TYPE,
     counter_families,

@@ -21,10 +21,9 @@ from typing import Self
 from pinfold.config.load import ConfigError
 from pinfold.config.schema import QueuesAPISection, QueuesGRPCSection, QueuesSection, QueuesWebhookSection
 from pinfold.model.eviction import Eviction
-from pinfold.model.occupancy import Occupancy
 from pinfold.model.quantity import QuantityError
-from pinfold.model.queue import ResourceQuantities
 from pinfold.occupancy.delivery.accountant_client import PATH as REPORTS_PATH
+from pinfold.occupancy.rules.values import Occupancy
 from pinfold.parts.queues.accountant.access_reviews import AccessReviewClient
 from pinfold.parts.queues.accountant.api import QueueAPI, convert_errors_to_responses
 from pinfold.parts.queues.accountant.auth import PROBES, Authorizer
@@ -49,6 +48,7 @@ from pinfold.parts.queues.host.job_answer import FindLocalWait
 from pinfold.parts.queues.rules.options import HOST_ACTIONS, Profile, QueueOptions
 from pinfold.parts.queues.rules.quantities import parse_total
 from pinfold.parts.queues.rules.resize_admission import ResizeOptions
+from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.status.series import Counters
 from pinfold.support.process.worker import Worker
 from pinfold.support.servers.connections import QUEUE_API, QUEUE_REPORTS

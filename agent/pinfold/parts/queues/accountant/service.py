@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PriorityClass, ResourceQuantities
+from pinfold.model.queue import PriorityClass
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accountant.lease import seconds_since_boot
 from pinfold.parts.queues.accountant.store import (
@@ -43,6 +43,7 @@ from pinfold.parts.queues.rules.tree import QueueProblem
 from pinfold.parts.queues.rules.workloads import uid_of
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.shards import Part
+from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.reconcile.queue_gate import QueueVerdict
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls

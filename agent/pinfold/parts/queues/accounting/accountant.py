@@ -11,12 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import (
-    QUEUE_LABEL,
-    ClusterNode,
-    Preemptibility,
-    ResourceQuantities,
-)
+from pinfold.model.queue import QUEUE_LABEL, Preemptibility
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accounting.cluster import NodeRegistry, ObservedPods, ReportedNodes
 from pinfold.parts.queues.accounting.known_objects import KnownObjects, ObjectChanges, PodChanges, compare
@@ -42,6 +37,7 @@ from pinfold.parts.queues.rules.resize_admission import (
 from pinfold.parts.queues.rules.workloads import Directory, GroupKey, kept_once, pod_group_of
 from pinfold.parts.queues.simulator.jobs import Member, core_names
 from pinfold.parts.queues.simulator.shards import part_of
+from pinfold.parts.queues.values import ClusterNode, ResourceQuantities
 
 _HEARTBEATS_PER_SECOND = 100  # target rate for all nodes together
 _CHECK_SETTINGS = {"schedulerName", "queueLabelKey", "validateQuota", "blockUpsizeOnBoundedQueues"}

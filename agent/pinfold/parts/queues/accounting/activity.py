@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from pinfold.model.eviction import Eviction
 from pinfold.model.pod import MEMORY, Pod
-from pinfold.model.queue import ResourceQuantities
 from pinfold.model.state import ResizeState
 from pinfold.parts.queues.accounting.accountant import Accountant
 from pinfold.parts.queues.accounting.node_report import ReportedPod
@@ -20,6 +19,7 @@ from pinfold.parts.queues.rules.charge import NO_AMOUNTS, PodCharge, QueueAmount
 from pinfold.parts.queues.rules.resize_admission import CPUMemory
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.shards import Part
+from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.policies.pods.requests import (
     SizingOptions,
     pod_requests,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 
 from pinfold.model.pod import Pod, ResourceList
-from pinfold.model.queue import POD_GROUP_ANNOTATION, ZERO, ClusterNode, ResourceQuantities
+from pinfold.model.queue import POD_GROUP_ANNOTATION
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accounting.known_objects import PodChanges
 from pinfold.parts.queues.accounting.node_report import NodeReport, ReportedPod
@@ -24,6 +24,7 @@ from pinfold.parts.queues.rules.charge import (
     with_core,
 )
 from pinfold.parts.queues.rules.workloads import Directory, GroupKey
+from pinfold.parts.queues.values import ZERO, ClusterNode, ResourceQuantities
 
 
 class ObservedPods:

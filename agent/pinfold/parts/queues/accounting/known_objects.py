@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PodGroup
 from pinfold.parts.queues.formats.dra_gpus import GPUCount, with_slice_gpus
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.tree import QueueProblem, QueueTree, build
 from pinfold.parts.queues.rules.workloads import Directory, GroupKey, changed_groups, uid_of
+from pinfold.parts.queues.values import PodGroup
 
 PodChanges: TypeAlias = Mapping[str, Pod | None]  # added or changed pods by UID; None means deleted
 

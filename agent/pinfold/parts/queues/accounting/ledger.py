@@ -24,7 +24,6 @@ from math import inf
 
 from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.model.quantity import ZERO, Quantity
-from pinfold.model.queue import PodGroup, Queue
 from pinfold.model.text.plurals import format_count
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.rules.charge import occupies
@@ -39,6 +38,7 @@ from pinfold.parts.queues.rules.resize_admission import (
 )
 from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.rules.workloads import Directory, is_preemptible, pod_group_of, uid_of
+from pinfold.parts.queues.values import PodGroup, Queue
 from pinfold.policies.pods.requests import (
     RESIZE_PENDING,
     SizingOptions,

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.problems import Problem
-from pinfold.model.queue import RESOURCES, Queue, ResourceName
 from pinfold.model.text.spelling import find_similar
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.formats.queue_warnings import ObjectWarning
 from pinfold.parts.queues.rules.tree import QueueRefusal, QueueTree, build
+from pinfold.parts.queues.values import RESOURCES, Queue, ResourceName
 
 _MAX_SUGGESTIONS = 200  # a search for a similar name among more queues would delay the checks
 

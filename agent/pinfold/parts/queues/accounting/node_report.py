@@ -32,11 +32,12 @@ from math import inf
 from typing import NamedTuple, TypeGuard
 
 from pinfold.errors import BadInputError
-from pinfold.model.occupancy import GPUMemory, Occupancy, PendingPod, PodOccupancy
+from pinfold.model.occupancy import GPUMemory, PendingPod
 from pinfold.model.pod import ResourceList
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, EpochError, PodPhase, ResizeState
 from pinfold.occupancy.formats.report import PENDING_SCHEMA
+from pinfold.occupancy.rules.values import Occupancy, PodOccupancy
 from pinfold.parts.queues.accounting.sources import Stamp
 from pinfold.parts.queues.rules.charge import GPU_HUNDREDTH, NANO, NO_AMOUNTS, PodCharge, QueueAmounts
 from pinfold.parts.queues.rules.workloads import Directory, is_marked_preemptible, is_preemptible, kept_once

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import ceil
 
-from pinfold.model.queue import Queue, QueueShare, ResourceQuantities
 from pinfold.parts.queues.rules.charge import QueueTotals, Totals
 from pinfold.parts.queues.rules.resize_admission import CPUMemory, QueueCharge, status_charge
+from pinfold.parts.queues.values import Queue, QueueShare, ResourceQuantities
 
 
 class StatusWatch:

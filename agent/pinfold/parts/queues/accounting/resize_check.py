@@ -10,12 +10,7 @@ from operator import sub
 
 from pinfold.model.pod import CPU, MEMORY, Pod, PodStatus
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import (
-    POD_GROUP_ANNOTATION,
-    PodGroup,
-    Preemptibility,
-    ResourceQuantities,
-)
+from pinfold.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
 from pinfold.parts.queues.accounting.ledger import SIZE_RULE, Ledger, admit
@@ -41,6 +36,7 @@ from pinfold.parts.queues.rules.resize_admission import (
     growth,
 )
 from pinfold.parts.queues.rules.workloads import Directory, is_preemptible, pod_group_of, uid_of
+from pinfold.parts.queues.values import PodGroup, ResourceQuantities
 from pinfold.policies.pods.priority_classes import with_class_priority
 from pinfold.policies.pods.requests import resize_infeasible
 from pinfold.reconcile.queue_gate import describe_claim

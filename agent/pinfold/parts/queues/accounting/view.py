@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PodGroup, PriorityClass, QueueShare, QueueShares, ResourceQuantities, Topology
+from pinfold.model.queue import PriorityClass
 from pinfold.parts.queues.accounting.accountant import Accountant
 from pinfold.parts.queues.accounting.ledger import Ledger, with_reserved
 from pinfold.parts.queues.accounting.mistakes import bounds_gpus
@@ -39,6 +39,7 @@ from pinfold.parts.queues.simulator.snapshot import (
     tree_remarks,
     unallocated,
 )
+from pinfold.parts.queues.values import PodGroup, QueueShare, QueueShares, ResourceQuantities, Topology
 
 
 @dataclass(frozen=True, slots=True)

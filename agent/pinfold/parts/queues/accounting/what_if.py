@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.pod import Pod, ResourceRequirements
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import MAX_AMOUNT, RESOURCES, ResourceQuantities
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.simulator.jobs import Job
+from pinfold.parts.queues.values import MAX_AMOUNT, RESOURCES, ResourceQuantities
 from pinfold.pods.formats.pods import decode_pod
 from pinfold.policies.pods.validation import validate_containers_within_pod
 from pinfold.support.parsing.fields import Field, FieldError

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pinfold.model.queue import UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.parts.queues.rules.quantities import format_amount
+from pinfold.parts.queues.values import UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 
 
 def format_rounded(resource: ResourceName, amount: float, *, cpu_unit: str = "CPU", gpu_unit: str = "GPU") -> str:

@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Any
 
-from pinfold.model.queue import RESOURCES, ZERO, QueueShare, ResourceQuantities
 from pinfold.parts.queues.accounting.ledger import Reservation
 from pinfold.parts.queues.accounting.view import AccountantView
 from pinfold.parts.queues.rules.capacity import BoundViolation
@@ -27,6 +26,7 @@ from pinfold.parts.queues.simulator.shards import Part
 from pinfold.parts.queues.simulator.simulation import SimulationOutcome
 from pinfold.parts.queues.simulator.snapshot import Snapshot
 from pinfold.parts.queues.simulator.turns import Work
+from pinfold.parts.queues.values import RESOURCES, ZERO, QueueShare, ResourceQuantities
 
 
 def number(amount: float) -> float:

@@ -13,7 +13,6 @@ from datetime import UTC, datetime
 
 from pinfold.checkpoints.formats.evictions import describe_pending_starts, encode_eviction
 from pinfold.model.eviction import EvictionPhase
-from pinfold.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from pinfold.model.state import ResizeState
 from pinfold.model.text.byte_sizes import format_compared_bytes
 from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
@@ -22,6 +21,7 @@ from pinfold.parts.queues.accounting.view import AccountantView
 from pinfold.parts.queues.display.amounts import find_bar_scale, format_rounded
 from pinfold.parts.queues.display.text import sync_lines, time_of_day, trouble_lines
 from pinfold.parts.queues.rules.resize_admission import NOTHING, CPUMemory
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from pinfold.support.display.html_text import safe
 
 STYLE = """

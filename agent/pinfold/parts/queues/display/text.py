@@ -11,15 +11,6 @@ from functools import wraps
 from typing import ParamSpec
 
 from pinfold.model.pod import CPU, MEMORY, Pod
-from pinfold.model.queue import (
-    RESOURCES,
-    ZERO,
-    QueueShare,
-    QueueShares,
-    ResourceName,
-    ResourceQuantities,
-    UncheckedConstraint,
-)
 from pinfold.model.text.kubelet_texts import write_sentences
 from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
 from pinfold.parts.queues.accounting.view import AccountantView
@@ -38,6 +29,15 @@ from pinfold.parts.queues.simulator.shards import Part
 from pinfold.parts.queues.simulator.simulation import SimulationOutcome
 from pinfold.parts.queues.simulator.snapshot import Snapshot
 from pinfold.parts.queues.simulator.turns import Work
+from pinfold.parts.queues.values import (
+    RESOURCES,
+    ZERO,
+    QueueShare,
+    QueueShares,
+    ResourceName,
+    ResourceQuantities,
+    UncheckedConstraint,
+)
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.support.display.table import Cell, FittedTable, TableLayout, Tone, fit_table
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from pinfold.model.pod import Pod, PodClaim
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import ClusterNode
+from pinfold.parts.queues.values import ClusterNode
 from pinfold.pods.formats.resource_claims import decode_claim_names
 from pinfold.policies.pods.kai import DRA_GPUS, is_gpu_class
 from pinfold.support.parsing.fields import Field, FieldError

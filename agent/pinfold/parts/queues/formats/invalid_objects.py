@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass, Queue
+from pinfold.model.queue import POD_GROUP_ANNOTATION, PriorityClass
+from pinfold.parts.queues.values import PodGroup, Queue
 
 # The fields to keep. None keeps a whole value, and a selection also applies to each element of a list.
 _Selection: TypeAlias = Mapping[str, "_Selection | None"]

@@ -16,21 +16,7 @@ from unicodedata import normalize
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.pod import Pod, Taint
-from pinfold.model.queue import (
-    DEFAULT_QUEUE_PRIORITY,
-    MAX_AMOUNT,
-    RESOURCES,
-    UNLIMITED,
-    ClusterNode,
-    PodGroup,
-    Preemptibility,
-    PriorityClass,
-    Queue,
-    QueueStatus,
-    ResourceQuantities,
-    Subgroup,
-    Topology,
-)
+from pinfold.model.queue import Preemptibility, PriorityClass
 from pinfold.model.text.plurals import join_names
 from pinfold.model.text.safe_text import visible
 from pinfold.model.versions import ResizeRule, select_rules_version
@@ -55,6 +41,19 @@ from pinfold.parts.queues.formats.workload_manifests import (
     has_unknown_pods,
     is_workload_manifest,
     pods_of_workload,
+)
+from pinfold.parts.queues.values import (
+    DEFAULT_QUEUE_PRIORITY,
+    MAX_AMOUNT,
+    RESOURCES,
+    UNLIMITED,
+    ClusterNode,
+    PodGroup,
+    Queue,
+    QueueStatus,
+    ResourceQuantities,
+    Subgroup,
+    Topology,
 )
 from pinfold.pods.formats.resource_lists import decode_reported
 from pinfold.support.parsing.fields import Field, FieldError, T

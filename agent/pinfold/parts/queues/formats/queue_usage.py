@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pinfold.model.queue import RESOURCES, ResourceQuantities
+from pinfold.parts.queues.values import RESOURCES, ResourceQuantities
 from pinfold.support.parsing.fields import Field, FieldError
 
 USAGE_API = "pinfold.dev/v1"

@@ -11,9 +11,9 @@ from enum import Enum, auto
 from functools import lru_cache
 from typing import TypeAlias
 
-from pinfold.model.queue import RESOURCES, UNLIMITED, ResourceName
 from pinfold.model.text.safe_text import visible
 from pinfold.model.text.spelling import find_similar
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, ResourceName
 from pinfold.support.parsing.go_durations import duration
 
 UNITS = {ResourceName.CPU: "millicores", ResourceName.MEMORY: "megabytes", ResourceName.GPU: "devices"}

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from math import gcd, inf
 from typing import NamedTuple
 
-from pinfold.model.queue import UNLIMITED, ResourceQuantities
 from pinfold.parts.queues.host.deficits import Holdings
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import allocatable_share
 from pinfold.parts.queues.rules.reclaim import QueueLevel
+from pinfold.parts.queues.values import UNLIMITED, ResourceQuantities
 
 ROUNDING = 1e-9  # relative; the shares of a core and of a GPU are fractions
 

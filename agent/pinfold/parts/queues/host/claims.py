@@ -11,7 +11,6 @@ from dataclasses import replace
 from operator import ge
 
 from pinfold.model.occupancy import PendingPod
-from pinfold.model.queue import ResourceQuantities
 from pinfold.parts.queues.accounting.accountant import Accountant
 from pinfold.parts.queues.accounting.mistakes import advise_on_unknown_queue, describe_wrong_queue
 from pinfold.parts.queues.accounting.node_report import NodeReport, ReportedPod, charge_of_reported
@@ -22,6 +21,7 @@ from pinfold.parts.queues.rules.fair_share import with_fair_shares
 from pinfold.parts.queues.rules.order import jobs_in_order
 from pinfold.parts.queues.rules.quantities import summed
 from pinfold.parts.queues.rules.resize_admission import BoundKind, ResizeAnswer, ResizeReason
+from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.reconcile.queue_gate import Answer, QueueVerdict
 
 _NOT_CHARGED = "the accountant watches an API server, and charges only the pods that it has"

@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 from pinfold.model.derived import find_changed_keys
 from pinfold.model.occupancy import PendingPod
 from pinfold.model.pod import Pod
-from pinfold.model.queue import Preemptibility, QueueShares, ResourceQuantities
+from pinfold.model.queue import Preemptibility
 from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accounting.accountant import Accountant
@@ -32,10 +32,11 @@ from pinfold.parts.queues.rules.quantities import minus, plus
 from pinfold.parts.queues.rules.reclaim import Reclaimer
 from pinfold.parts.queues.rules.resize_admission import BoundKind
 from pinfold.parts.queues.rules.workloads import is_preemptible, pod_group_of, priority_of
+from pinfold.parts.queues.values import QueueShares, ResourceQuantities
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
 from pinfold.policies.pods.priority_classes import PriorityClasses
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.reconcile.queue_gate import QueueVerdict, charged_pod, describe_claim
 
 _RECENT_STATES = 4  # a search alternates between the real state and a few trials

@@ -9,7 +9,6 @@ from itertools import groupby
 from math import inf
 from typing import Any
 
-from pinfold.model.queue import ZERO, QueueShares, ResourceQuantities
 from pinfold.parts.queues.host.branches import ROUNDING, Branch, Candidate
 from pinfold.parts.queues.host.deficits import Deficit
 from pinfold.parts.queues.rules.charge import charge_shares
@@ -19,6 +18,7 @@ from pinfold.parts.queues.rules.quantities import allocatable_share, fits, minus
 from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, keeps_victim, reclaimable
 from pinfold.parts.queues.rules.reclaim_decision import ReclaimDecision, after_reclaim, decide_reclaim
 from pinfold.parts.queues.rules.tree import ancestry
+from pinfold.parts.queues.values import ZERO, QueueShares, ResourceQuantities
 
 Choice = tuple[Candidate, ...]
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from pinfold.model.pod import CPU, MEMORY, Pod
-from pinfold.model.queue import UNLIMITED, QueueShares, ResourceQuantities
 from pinfold.parts.queues.host.branches import ROUNDING, Branch, Candidate
 from pinfold.parts.queues.host.deficits import Deficit, Holdings, RoomNeeded, VictimChoice
 from pinfold.parts.queues.host.judge import ReclaimJudge
@@ -27,6 +26,7 @@ from pinfold.parts.queues.rules.reclaim import (
 from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.reclaim_search import may_stop
+from pinfold.parts.queues.values import UNLIMITED, QueueShares, ResourceQuantities
 from pinfold.reconcile.queue_gate import Victim
 
 _TOTAL_EFFORT = 2 * SEARCH_EFFORT  # for all waiting pods together

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from pinfold.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.quantities import exceeds, format_amount, plus
 from pinfold.parts.queues.rules.resize_admission import BoundKind
 from pinfold.parts.queues.rules.tree import ancestry
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
 
 NOT_SET = "not set"
 UNSET_LIMIT = "the limit is not set, which counts as 0: set it to -1 for no limit"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from pinfold.model.queue import ResourceName
 from pinfold.parts.queues.rules.quantities import format_amount
+from pinfold.parts.queues.values import ResourceName
 
 _DISPLAY_LABELS = {"held": "allocated", "way": "kind"}  # by JSON key
 

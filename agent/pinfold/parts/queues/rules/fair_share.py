@@ -13,11 +13,19 @@ from functools import reduce
 from math import floor
 from operator import add, itemgetter, sub
 
-from pinfold.model.queue import RESOURCES, UNLIMITED, ZERO, QueueShare, QueueShares, ResourceName, ResourceQuantities
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.quantities import requestable, summed
 from pinfold.parts.queues.rules.tree import QueueTree
+from pinfold.parts.queues.values import (
+    RESOURCES,
+    UNLIMITED,
+    ZERO,
+    QueueShare,
+    QueueShares,
+    ResourceName,
+    ResourceQuantities,
+)
 
 
 @dataclass(frozen=True, slots=True)

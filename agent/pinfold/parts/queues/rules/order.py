@@ -13,10 +13,10 @@ from enum import StrEnum
 from functools import cmp_to_key
 from typing import NamedTuple, TypeVar
 
-from pinfold.model.queue import UNLIMITED, ZERO, QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import allocatable_share, fits, minus, over_fair_share, plus
 from pinfold.parts.queues.rules.tree import ancestry
+from pinfold.parts.queues.values import UNLIMITED, ZERO, QueueShare, QueueShares, ResourceQuantities
 
 _T = TypeVar("_T")
 _NO_SHARE_FACTOR = 1000.0  # as in KAI: the multiplier for the usage of a resource whose allocatable share is 0

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from functools import reduce
 
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import RESOURCES, UNLIMITED, ZERO, QueueShare, ResourceName, ResourceQuantities
 from pinfold.model.text.byte_sizes import format_exact_bytes
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, ZERO, QueueShare, ResourceName, ResourceQuantities
 
 _BINARY = (("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20))
 _DECIMAL = (("GB", 10**9), ("MB", 10**6))

@@ -18,11 +18,11 @@ from typing import NamedTuple
 
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import bits
-from pinfold.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import allocatable_share, first_excess, fits, minus, plus
 from pinfold.parts.queues.rules.tree import ancestry
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceQuantities
 
 
 class Strategy(StrEnum):

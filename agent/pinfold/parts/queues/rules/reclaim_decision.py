@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from pinfold.model.queue import ZERO, QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.charge import charge_shares
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import QueueOptions
@@ -29,6 +28,7 @@ from pinfold.parts.queues.rules.reclaim import (
     reclaimable,
 )
 from pinfold.parts.queues.rules.tree import ancestry
+from pinfold.parts.queues.values import ZERO, QueueShare, QueueShares, ResourceQuantities
 
 
 class TakeBackKind(StrEnum):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol, TypeVar
 
-from pinfold.model.queue import MAX_AMOUNT, RESOURCES, UNLIMITED, Queue
+from pinfold.parts.queues.values import MAX_AMOUNT, RESOURCES, UNLIMITED, Queue
 
 
 class QueueRefusal(StrEnum):

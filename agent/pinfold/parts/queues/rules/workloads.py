@@ -8,15 +8,8 @@ from functools import lru_cache
 from typing import Any, TypeAlias, TypeVar
 
 from pinfold.model.pod import Container, ContainerStatus, Pod, PodStatus, ResourceList, ResourceRequirements, maximum
-from pinfold.model.queue import (
-    POD_GROUP_ANNOTATION,
-    QUEUE_LABEL,
-    PodGroup,
-    Preemptibility,
-    PriorityClass,
-    Queue,
-    Topology,
-)
+from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, Preemptibility, PriorityClass
+from pinfold.parts.queues.values import PodGroup, Queue, Topology
 from pinfold.policies.pods.kai import NON_PREEMPTIBLE_PRIORITY, is_queue_annotation
 from pinfold.policies.pods.requests import RESIZE_PENDING
 

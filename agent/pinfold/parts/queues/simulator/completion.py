@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import count
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
+from pinfold.model.queue import POD_GROUP_ANNOTATION, PriorityClass
 from pinfold.model.text.plurals import join_names
 from pinfold.model.text.safe_text import visible
 from pinfold.parts.queues.formats.kai_settings import (
@@ -37,6 +37,7 @@ from pinfold.parts.queues.simulator.pod_grouper import (
     spark_group_name,
 )
 from pinfold.parts.queues.simulator.shards import Part
+from pinfold.parts.queues.values import PodGroup
 from pinfold.policies.pods.priority_classes import BUILT_IN_CLASS, KAI_CLASSES
 from pinfold.support.parsing.fields import FieldError
 

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from pinfold.model.queue import ZERO, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.capacity import explained, job_over_capacity
 from pinfold.parts.queues.rules.charge import charge_shares
 from pinfold.parts.queues.rules.fair_share import divide_cluster
@@ -54,6 +53,7 @@ from pinfold.parts.queues.simulator.scenario import Outcome, Session
 from pinfold.parts.queues.simulator.steady_shares import SteadyShares, search_steady, told
 from pinfold.parts.queues.simulator.turns import Turns, Work
 from pinfold.parts.queues.simulator.victims import Failures, Finding, VictimSearch
+from pinfold.parts.queues.values import ZERO, QueueShares, ResourceQuantities
 
 
 class EventKind(StrEnum):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from pinfold.model.queue import ZERO
 from pinfold.parts.queues.rules.reclaim import Reclaimer, can_reclaim
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.node_fit import NodeNeeds
@@ -19,6 +18,7 @@ from pinfold.parts.queues.simulator.room import JobPod, Room
 from pinfold.parts.queues.simulator.scenario import Session
 from pinfold.parts.queues.simulator.turns import Work
 from pinfold.parts.queues.simulator.victims import Finding, VictimSearch
+from pinfold.parts.queues.values import ZERO
 
 
 def growing(work: Work, room: Room) -> Iterator[JobPod]:

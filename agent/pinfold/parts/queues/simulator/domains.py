@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import TypeAlias
 
-from pinfold.model.queue import ResourceQuantities
 from pinfold.parts.queues.rules.quantities import summed
 from pinfold.parts.queues.simulator.room import WHOLE, Among, JobPod, Room
+from pinfold.parts.queues.values import ResourceQuantities
 
 _Domain: TypeAlias = Sequence[str]
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from pinfold.model.queue import PodGroup, Subgroup
 from pinfold.parts.queues.simulator.domains import domains
 from pinfold.parts.queues.simulator.room import Among, JobPod, Room
+from pinfold.parts.queues.values import PodGroup, Subgroup
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
-from pinfold.model.queue import UncheckedConstraint
 from pinfold.model.text.plurals import join_names
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.room import WHOLE, Room
+from pinfold.parts.queues.values import UncheckedConstraint
 
 # The constraints of a running pod that affect other pods: resource claims use quota, and anti-affinity excludes
 # neighbours.

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities, UncheckedConstraint
+from pinfold.model.queue import Preemptibility
 from pinfold.model.text.plurals import format_count
 from pinfold.parts.queues.formats.workload_manifests import SKIP_GROUPER_ANNOTATION
 from pinfold.parts.queues.rules.charge import NO_AMOUNTS, ChargeOptions, PodCharge, PodCharges, waiting_amounts
@@ -23,6 +23,7 @@ from pinfold.parts.queues.rules.workloads import DEFAULT_PRIORITY, Directory, po
 from pinfold.parts.queues.simulator.gang import Gang, core_of, gang_of, is_met
 from pinfold.parts.queues.simulator.node_fit import needs_of
 from pinfold.parts.queues.simulator.room import WHOLE, JobPod
+from pinfold.parts.queues.values import ZERO, PodGroup, ResourceQuantities, UncheckedConstraint
 from pinfold.policies.pods.kai import PRIORITY_CLASS_LABEL, shared_gpu_request
 from pinfold.policies.pods.requests import resize_deferred
 

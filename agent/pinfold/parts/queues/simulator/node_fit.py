@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from pinfold.model.pod import CPU, MEMORY, NodeRequirement, Pod, Taint, Toleration
-from pinfold.model.queue import ClusterNode
+from pinfold.parts.queues.values import ClusterNode
 from pinfold.policies.pods.kai import DRA_GPUS, is_gpu, shared_gpu_request
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 

@@ -10,11 +10,12 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from pinfold.model.pod import Pod
-from pinfold.model.queue import PodGroup, Preemptibility
+from pinfold.model.queue import Preemptibility
 from pinfold.parts.queues.formats.kai_settings import WorkloadKindDefaults
 from pinfold.parts.queues.formats.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, parse_min_member
 from pinfold.parts.queues.rules.options import Profile
 from pinfold.parts.queues.simulator.shards import Part
+from pinfold.parts.queues.values import PodGroup
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
 from pinfold.support.parsing.go_durations import duration
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import islice, pairwise
 
-from pinfold.model.queue import RESOURCES, QueueShares, ResourceName, ResourceQuantities
 from pinfold.parts.queues.rules.capacity import explained
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import QueueOptions
@@ -24,6 +23,7 @@ from pinfold.parts.queues.simulator.reclaim_search import ReclaimProposal, Trial
 from pinfold.parts.queues.simulator.room import JobPod, Room
 from pinfold.parts.queues.simulator.turns import Turns, Work
 from pinfold.parts.queues.simulator.victims import Finding
+from pinfold.parts.queues.values import RESOURCES, QueueShares, ResourceName, ResourceQuantities
 
 SHORTENED = (
     "the search for victims was shortened because the cluster is large, so KAI-Scheduler may choose different victims"

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from pinfold.model.queue import ZERO, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.capacity import CapacityAnswer, job_over_capacity
 from pinfold.parts.queues.rules.derivation import QueueStep
 from pinfold.parts.queues.rules.options import QueueOptions
@@ -30,6 +29,7 @@ from pinfold.parts.queues.simulator.gang import place
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.room import JobPod, Room
 from pinfold.parts.queues.simulator.turns import Turns, Work
+from pinfold.parts.queues.values import ZERO, QueueShares, ResourceQuantities
 
 
 @dataclass(frozen=True, slots=True)

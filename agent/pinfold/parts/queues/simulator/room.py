@@ -21,11 +21,11 @@ from copy import copy
 from math import floor, inf
 from typing import NamedTuple, TypeAlias
 
-from pinfold.model.queue import ZERO, ResourceQuantities
 from pinfold.parts.queues.rules.quantities import minus, plus, summed
 from pinfold.parts.queues.simulator import shared_gpus
 from pinfold.parts.queues.simulator.node_fit import NO_NEEDS, NodeFacts, NodeNeeds, why_not
 from pinfold.parts.queues.simulator.shared_gpus import Parts
+from pinfold.parts.queues.values import ZERO, ResourceQuantities
 
 WHOLE = ""  # the name of the single virtual node of a cluster whose nodes are not known
 

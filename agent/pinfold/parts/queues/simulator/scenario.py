@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from pinfold.model.queue import ZERO, QueueShare, ResourceQuantities
 from pinfold.parts.queues.rules.capacity import job_over_capacity
 from pinfold.parts.queues.rules.charge import charge_shares
 from pinfold.parts.queues.rules.options import QueueOptions
@@ -22,6 +21,7 @@ from pinfold.parts.queues.simulator.gang import place
 from pinfold.parts.queues.simulator.reclaim_search import VictimPiece
 from pinfold.parts.queues.simulator.room import JobPod, Room
 from pinfold.parts.queues.simulator.turns import Turns, Work
+from pinfold.parts.queues.values import ZERO, QueueShare, ResourceQuantities
 
 # other pending jobs affect a scenario's queue order only if their queue has at most this many pending jobs
 _MAX_OTHER_JOBS = 16

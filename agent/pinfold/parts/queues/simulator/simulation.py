@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from pinfold.model.queue import QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import plus, summed
@@ -16,6 +15,7 @@ from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.reasons import hindrance
 from pinfold.parts.queues.simulator.room import Room
 from pinfold.parts.queues.simulator.snapshot import unallocated
+from pinfold.parts.queues.values import QueueShare, QueueShares, ResourceQuantities
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,16 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from pinfold.errors import AgentError
-from pinfold.model.queue import (
-    POD_GROUP_ANNOTATION,
-    RESOURCES,
-    UNLIMITED,
-    ZERO,
-    QueueShare,
-    QueueShares,
-    ResourceName,
-    ResourceQuantities,
-)
+from pinfold.model.queue import POD_GROUP_ANNOTATION
 from pinfold.model.text.plurals import format_count
 from pinfold.parts.queues.formats.dra_gpus import with_claimed_gpus, with_slice_gpus
 from pinfold.parts.queues.formats.queue_objects import QueueObjectError, QueueObjects
@@ -37,6 +28,15 @@ from pinfold.parts.queues.simulator.jobs import Job, jobs_of_members, members_of
 from pinfold.parts.queues.simulator.node_fit import NodeFacts
 from pinfold.parts.queues.simulator.room import Room
 from pinfold.parts.queues.simulator.shards import Part, placed
+from pinfold.parts.queues.values import (
+    RESOURCES,
+    UNLIMITED,
+    ZERO,
+    QueueShare,
+    QueueShares,
+    ResourceName,
+    ResourceQuantities,
+)
 from pinfold.policies.pods.kai import resource_gpus
 
 

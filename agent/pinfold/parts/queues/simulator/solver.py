@@ -14,11 +14,11 @@ from copy import copy
 from itertools import accumulate, chain, tee
 from typing import TypeAlias
 
-from pinfold.model.queue import ZERO
 from pinfold.parts.queues.simulator.reclaim_search import VictimPiece
 from pinfold.parts.queues.simulator.room import JobPod, Room
 from pinfold.parts.queues.simulator.scenario import Outcome, Session, play
 from pinfold.parts.queues.simulator.turns import Work
+from pinfold.parts.queues.values import ZERO
 
 _Victims: TypeAlias = list[VictimPiece]
 _Pass: TypeAlias = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Iterator[_Victims]]

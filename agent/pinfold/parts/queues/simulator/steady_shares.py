@@ -11,7 +11,6 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from pinfold.model.queue import UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import format_amount
@@ -20,6 +19,7 @@ from pinfold.parts.queues.rules.tree import QueueTree, ancestry
 from pinfold.parts.queues.simulator.reclaim_search import Trial, VictimPiece, may_stop
 from pinfold.parts.queues.simulator.room import Room
 from pinfold.parts.queues.simulator.turns import Turns, Work
+from pinfold.parts.queues.values import UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
 
 
 class SteadyShares:

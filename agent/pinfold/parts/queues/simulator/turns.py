@@ -11,7 +11,6 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from copy import copy
 from heapq import heapify, heappop, heappush
 
-from pinfold.model.queue import ZERO, QueueShare, QueueShares, ResourceQuantities
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.order import Contender, Standing, comes_first, standing
 from pinfold.parts.queues.rules.quantities import plus, summed
@@ -19,6 +18,7 @@ from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.simulator.gang import beyond_minimum, next_elastic, next_surplus, next_to_go, next_to_start
 from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.room import JobPod
+from pinfold.parts.queues.values import ZERO, QueueShare, QueueShares, ResourceQuantities
 
 
 class Work:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
-from pinfold.model.queue import ZERO
 from pinfold.parts.queues.rules.capacity import job_over_capacity
 from pinfold.parts.queues.rules.derivation import QueueStep
 from pinfold.parts.queues.rules.quantities import summed
@@ -31,6 +30,7 @@ from pinfold.parts.queues.simulator.room import WHOLE, JobPod, Room
 from pinfold.parts.queues.simulator.scenario import Outcome, Session
 from pinfold.parts.queues.simulator.solver import Solver
 from pinfold.parts.queues.simulator.turns import Turns, Work
+from pinfold.parts.queues.values import ZERO
 
 _MAX_SCENARIOS, _MAX_SCENARIOS_SHORTENED = 100, 8  # per search step
 _MAX_NODES_SHORTENED = 30  # the number of nodes that a shortened search examines for each pod of the job

@@ -13,6 +13,7 @@ from pinfold.errors import BadInputError
 from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, decode_allocation_details
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
 from pinfold.occupancy.annotations.status import AgentMode
+from pinfold.occupancy.cluster.estimate import get_admission_inputs
 from pinfold.occupancy.cluster.nodes import (
     AGENT_LABEL,
     FOREIGN_OBJECT,
@@ -42,7 +43,6 @@ from pinfold.pods.formats.node_pods import MIRROR
 from pinfold.pods.formats.pods import JSONObject
 from pinfold.reconcile.holding import may_choose_to_share
 from pinfold.support.parsing.fields import Field
-from pinfold.tools.kubectl.rules.fit import get_admission_inputs
 
 SCHEDULER_NAME = "pinfold"
 MAX_FEASIBLE = 50  # `filter` stops after this many nodes that can pin the pod, because an admission takes about 0.3 ms

@@ -16,6 +16,7 @@ from pinfold.model.state import EMPTY_STATE, CPUState, Grants, MemoryState, PodP
 from pinfold.occupancy.annotations.admission_inputs import ISOLATED_UID, AdmissionInputs
 from pinfold.occupancy.annotations.allocation_details import AllocationDetails
 from pinfold.occupancy.annotations.allocations import Allocation
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.device_preferences import advise_on_rejection
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.allocation.result import AdmissionResult
@@ -25,7 +26,7 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.room import effective_reservations, free_for_new_pods
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.devices import find_unpinned_cpus
-from pinfold.reconcile.observation import DesiredPod, Observation
+from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.tokens.device_choice import (
     DeviceInventory,
     Prediction,

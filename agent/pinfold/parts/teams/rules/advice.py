@@ -15,9 +15,10 @@ from pinfold.parts.teams.rules.handler import QueueHandler
 from pinfold.parts.teams.rules.membership import QueueGate, stays_in_queue
 from pinfold.parts.teams.rules.reclaim import NO_RECLAIM, preview_waits
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial, find_waiting_pods
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.pods.desired import DesiredPod
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.reconcile.handlers import HandlerError
-from pinfold.reconcile.observation import DesiredPod, Refused
+from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.preview import LocalWait, WaitPreview
 from pinfold.reconcile.queue_gate import (
     OVER_QUEUE,

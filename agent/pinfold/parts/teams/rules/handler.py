@@ -13,16 +13,17 @@ from pinfold.parts.teams.rules.membership import QueueGate, is_in_same_queue, st
 from pinfold.parts.teams.rules.overtaking import WaitingLines
 from pinfold.parts.teams.rules.reclaim import finish_reclaim, preview_waits
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial, find_waiting_pods
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.grants import free_again
 from pinfold.policies.pods.charge import combine_sizes
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.policies.resize.decide import ResizeResult
 from pinfold.policies.resize.state import answered, same_sizes
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
 from pinfold.reconcile.handlers import AdmissionHandler
-from pinfold.reconcile.observation import DecisionKind, DesiredPod, Refused, WaitDetail
+from pinfold.reconcile.observation import DecisionKind, Refused, WaitDetail
 from pinfold.reconcile.pin_changes import change_as_a_whole
 from pinfold.reconcile.queue_gate import (
     AWAITING_QUEUE,

@@ -13,10 +13,10 @@ from pinfold.model.occupancy import PendingPod
 from pinfold.model.pod import Pod
 from pinfold.model.queue import POD_GROUP_ANNOTATION
 from pinfold.model.state import PodRecord, State
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
 from pinfold.policies.pods.priority_classes import PriorityClasses, with_class_priority
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.reconcile.queue_gate import Answer, QueueVerdict, describe_claim, grows, is_queued, question_of
 
 

@@ -23,7 +23,7 @@ from pinfold.parts.teams.rules.membership import QueueGate
 from pinfold.parts.teams.rules.trial import Trial
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.reconcile.observation import Admission, Refused
 from pinfold.reconcile.queue_gate import ROOM_RESERVED, Answer, is_queued
 

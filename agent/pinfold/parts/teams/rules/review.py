@@ -16,13 +16,14 @@ from pinfold.model.state import PodPhase, State
 from pinfold.model.text.plurals import join_names
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.teams.rules.membership import QueueGate, resolve_priority, stays_in_queue
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.policies.pods.priority_classes import PriorityClasses, describe_ignored_priority
-from pinfold.reconcile.beside_kubelet import admitted_by_kubelet
+from pinfold.policies.pods.sources import admitted_by_kubelet
 from pinfold.reconcile.desired import goes_on
-from pinfold.reconcile.observation import HANDLER_FAILED, DesiredPod, Refused
+from pinfold.reconcile.observation import HANDLER_FAILED, Refused
 from pinfold.reconcile.queue_gate import (
     FAIL_OPEN_HINT,
     ROOM_RESERVED,

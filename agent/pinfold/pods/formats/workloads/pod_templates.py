@@ -14,6 +14,7 @@ from typing import Any
 from pinfold.errors import BadInputError
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.text.safe_text import visible
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifests import (
     MAX_PODS,
     ManifestError,
@@ -34,7 +35,6 @@ from pinfold.pods.formats.workloads.workload_kinds import (
 from pinfold.pods.lint.metadata import OuterLevel, lint_outer_metadata
 from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
-from pinfold.reconcile.observation import DesiredPod
 from pinfold.support.parsing.documents import (
     MAX_BYTES,
     MAX_NODES,

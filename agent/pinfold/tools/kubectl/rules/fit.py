@@ -16,17 +16,16 @@ from pinfold.explain.rules.sharing import find_sharing_reasons, main_sharing_rea
 from pinfold.model.cpuset import CPUSet, node_mask
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Container, Pod, ResourceRequirements, add
-from pinfold.model.queue import ClusterNode
 from pinfold.model.resource_claims import is_driver_name
 from pinfold.model.state import EMPTY_STATE, nodes_of
 from pinfold.model.text.kubelet_texts import describe_cause
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
-from pinfold.occupancy.annotations.status import AgentMode, parse_annotation
-from pinfold.occupancy.cluster.estimate import estimate_admission_inputs, estimate_devices
-from pinfold.occupancy.cluster.nodes import ENABLE_STATUS, AgentHealth, FleetNode, PublishedTopology
+from pinfold.occupancy.annotations.admission_inputs import AdmissionInputs
+from pinfold.occupancy.annotations.status import AgentMode
+from pinfold.occupancy.cluster.estimate import get_admission_inputs
+from pinfold.occupancy.cluster.nodes import AgentHealth, FleetNode
 from pinfold.parts.queues.simulator.node_fit import NodeFacts, NodeNeeds, why_not
+from pinfold.parts.queues.values import ClusterNode
 from pinfold.pods.lint.device_preferences import advise_on_rejection
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.admission.referral import name_devices
@@ -38,7 +37,6 @@ from pinfold.policies.node_fit import NodeCapacity, OutOfResource, check_node_fi
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.reconcile.devices import asks_for_a_place
 from pinfold.reconcile.holding import describe_ignored_choice
-from pinfold.reconcile.records.decisions import with_core_facts
 from pinfold.reconcile.tokens.device_choice import Prediction, predict_admission
 from pinfold.tools.kubectl.rules.workloads import Workload
 
@@ -177,37 +175,6 @@ def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
     if status is not None and status.mode is not AgentMode.ENFORCING:
         return NodeFit(agent.name, FitVerdict.NO, f"{status.mode}: {status.not_enforced}")
     return None
-
-
-def get_admission_inputs(published: PublishedTopology) -> tuple[AdmissionInputs, tuple[str, ...]]:
-    """Return a node's admission inputs, and the reasons why they are only an estimate (empty if they are exact).
-
-    Raises BadInputError if the published data is invalid.
-    """
-    if published.admission:
-        try:
-            inputs = decode_admission_inputs(published.admission)
-        except BadInputError as error:
-            raise BadInputError(f"annotation {ADMISSION}: {error}") from error
-        return _with_core_facts(inputs, published.details), ()
-    assert published.policies is not None
-    why = f"the agent publishes only resource totals per NUMA node; {ENABLE_STATUS}"
-    inputs = estimate_admission_inputs(published.policies, published.zones)
-    return replace(_with_core_facts(inputs, ""), devices=estimate_devices(published.zones)), (why,)
-
-
-def _with_core_facts(inputs: AdmissionInputs, details: str) -> AdmissionInputs:
-    """Add what the allocation details say about the machine. Without them, no pod with CPU preferences fits."""
-    if '"machine"' in details:
-        try:
-            machine = with_core_facts(inputs.managers.machine, parse_annotation(details).get("machine"))
-        except BadInputError as error:
-            raise BadInputError(f"annotation {ALLOCATION_DETAILS}: {error}") from error
-    elif details:
-        return inputs
-    else:
-        machine = replace(inputs.managers.machine, is_described=False)
-    return replace(inputs, managers=replace(inputs.managers, machine=machine))
 
 
 def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:

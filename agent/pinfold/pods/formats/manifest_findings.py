@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.metadata import is_problem
 from pinfold.pods.lint.resources import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, LintFinding, lint_pod
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.topologymanager.options import TopologyScope
-from pinfold.reconcile.observation import DesiredPod
 
 # The pod runs on shared CPUs, which may be deliberate. `pinfold status` gives the reason with the pod.
 _SHARES_CPUS = frozenset(

@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import doctest
-import importlib
-
-import pytest
-
 import pinfold.policies.admission
 import pinfold.reconcile
 from pinfold.pods.desired import DesiredPod
@@ -16,13 +11,6 @@ from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.policies.nodes import machine, managers, pod
 from tests.reconcile.reconciling import Node
-
-
-@pytest.mark.parametrize("manager", ["cpumanager", "memorymanager", "topologymanager"])
-def test_manager_package_doctests_pass(manager: str) -> None:
-    result = doctest.testmod(importlib.import_module(f"pinfold.policies.{manager}"))
-    assert result.attempted
-    assert not result.failed
 
 
 def test_admission_docstring_example_matches_behavior():

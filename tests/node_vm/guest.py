@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,7 @@ from typing import Any
 from tests.harness.waiting import wait_until
 
 JOB = Path("/job")
+SITE = Path("/opt/pinfold/site")
 CGROUP = Path("/sys/fs/cgroup")
 TIMEOUT_SECONDS = 240.0  # emulated CPUs on a busy machine
 _LONGEST_PAUSE_SECONDS = 1.5
@@ -131,10 +133,22 @@ def install_unit(config: str) -> list[dict[str, Any]]:
     return ran
 
 
+def find_installed_file(name: str) -> Path:
+    """Return the installed file that defines a name, such as `pinfold.errors.AgentError`."""
+    return SITE.joinpath(*name.split(".")[:-1]).with_suffix(".py")
+
+
+def set_constant(name: str, value: float) -> None:
+    """Change a constant in the installed code, given its name with that of its module."""
+    module, constant = find_installed_file(name), name.rpartition(".")[2]
+    text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
+    assert count == 1, f"{module} no longer defines {constant}"
+    module.write_text(text)
+
+
 def allow_slow_passes() -> None:
     """On emulated CPUs, a pass of host isolation can take longer than the 2 s for which a start waits."""
-    module = Path("/opt/pinfold/site/pinfold/daemon/enforce/host_isolation.py")
-    module.write_text(module.read_text().replace("\n_WAIT_SECONDS = 2.0", "\n_WAIT_SECONDS = 50.0"))
+    set_constant("pinfold.daemon.enforce.host_isolation._WAIT_SECONDS", 50.0)
 
 
 def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_program: bool = True) -> None:
@@ -145,7 +159,7 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_p
     boot = 2 if (JOB / "out/1.json").exists() else 1
     if boot == 1 and with_program:
         install_program()
-    sys.path.insert(0, "/opt/pinfold/site")
+    sys.path.insert(0, str(SITE))
     seen, durations = {}, {f"boot {boot} of Linux {os.uname().release}": time.monotonic()}
     for step in first_boot if boot == 1 else second_boot:
         if step in _CHECKS and _CHECKS[step] not in (JOB / "checks").read_text().split():

@@ -24,6 +24,7 @@ from tests.node_vm.guest import (
     properties,
     run_block,
     run_steps,
+    set_constant,
     sh,
     status,
     until,
@@ -224,15 +225,9 @@ def raise_timeouts() -> None:
     tests/e2e covers that deadline. While a pod starts, a call to systemd can take longer than 5 s, and host isolation
     longer than 2 s.
     """
-    for name, constant, value in (
-        ("**/formats/**/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
-        ("**/cgroups/systemd/client", "TIMEOUT_SECONDS", 60),
-        ("daemon/**/host_isolation", "_WAIT_SECONDS", 60),
-    ):
-        (module,) = Path("/opt/pinfold/site/pinfold").glob(f"{name}.py")
-        text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
-        assert count == 1, f"{module} no longer defines {constant}"
-        module.write_text(text)
+    set_constant("pinfold.enforcement.formats.nri._DEFAULT_TIMEOUT_MS", 60_000)
+    set_constant("pinfold.enforcement.cgroups.systemd.client.TIMEOUT_SECONDS", 60)
+    set_constant("pinfold.daemon.enforce.host_isolation._WAIT_SECONDS", 60)
 
 
 def install_node_programs() -> None:

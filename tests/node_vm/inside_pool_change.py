@@ -13,7 +13,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, QUIET_GO, install_unit, run_steps, until
+from tests.node_vm.guest import CGROUP, JOB, QUIET_GO, find_installed_file, install_unit, run_steps, until
 from tests.node_vm.inside_kubelet import (
     FILES,
     KUBELET_CONFIG,
@@ -46,7 +46,7 @@ DAEMONS = {
     "kubelet": "system.slice/kubelet.service",
     "runtime": "system.slice/containerd.service",
 }
-SITE, TRACING, CALLS = Path("/opt/pinfold/site"), Path("/sys/kernel/tracing"), Path("/run/pinfold/calls")
+TRACING, CALLS = Path("/sys/kernel/tracing"), Path("/run/pinfold/calls")
 # Appended to the installed client of systemd, so that each of its calls adds a byte to CALLS.
 COUNTER = f"""
 def _counted(*arguments, _call=SystemdBus._call, **options):
@@ -100,7 +100,7 @@ def start() -> Any:
     edit_kubelet_config({"maxPods": 250, "reservedSystemCPUs": "0-1"})
     install_unit(CONFIG)
     raise_timeouts()
-    with (SITE / "agent/pinfold/enforcement/cgroups/systemd/client.py").open("a") as module:
+    with find_installed_file("pinfold.enforcement.cgroups.systemd.client.SystemdBus").open("a") as module:
         module.write(COUNTER)
     start_probes()
     run("systemctl", "daemon-reload")

@@ -251,7 +251,7 @@ class Steps:
         ran = follow(self.sections, "2. Install the package")
         Path("/root/click.py").write_text("raise SystemExit('imported from PYTHONPATH')\n")
         isolated = run("kubectl-pinfold", "--help", env={**os.environ, "PYTHONPATH": "/root"})
-        modules = list(Path("/usr/lib/pinfold/site-packages/agent/pinfold/commands").glob("*.py"))
+        modules = list(Path("/usr/lib/pinfold/site-packages/pinfold/commands").glob("*.py"))
         uncompiled = [path.name for path in modules if not Path(cache_from_source(str(path))).exists()]
         return {"ran": ran, "plugin": isolated.stdout, "modules": len(modules), "uncompiled": uncompiled}
 

@@ -69,7 +69,7 @@ def everything(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     earlier = extract_release(OLD_VERSION, directory / "source", ":!tests", ":!fixtures")
     build_wheel(dist, earlier)
     shutil.copy(package, dist)
-    for name in ("inside.py", "units.py", "device_plugin.py", "../support/waiting.py"):
+    for name in ("inside.py", "units.py", "device_plugin.py", "../harness/waiting.py"):
         shutil.copy(Path(__file__).parent / name, job)
     group = f"pinfold-systemd-{os.getpid()}"
     told = {"parent": group, "sections": select(HEADINGS)}

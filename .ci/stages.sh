@@ -102,7 +102,7 @@ stage_wheel() {
     copy_test_vectors
     unprivileged wheel "$work/venv/bin/pinfold demo > /dev/null
         pytest() { $work/venv/bin/python -m pytest -q -n $WORKERS \"\$@\"; }
-        pytest tests/commands/test_{about,docs,help,run_directory}.py tests/startup/test_run.py
+        pytest tests/commands/test_{about,help}.py tests/commands/docs tests/commands/run/test_run_directory.py tests/startup/test_run.py
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 

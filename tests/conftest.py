@@ -250,7 +250,7 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 @pytest.fixture
 def unpacked_sample(monkeypatch: pytest.MonkeyPatch, sample_root: Path) -> None:
     """Keep `--sample` from unpacking the sample machine for each command of the test. The commands only read it."""
-    for module in ("config", "explain_offline", "run_directory", "topology"):
+    for module in ("config.command", "explain.offline_node", "run.directory", "topology"):
         monkeypatch.setattr(f"pinfold.commands.{module}.open_sample_machine", partial(nullcontext, sample_root))
 
 

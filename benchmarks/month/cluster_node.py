@@ -13,7 +13,7 @@ from benchmarks.month.replicas import Budget, Replica
 from benchmarks.month.workload import DAY, MINUTE, Profile, Workload
 from pinfold.daemon.evictions.evictor import EvictionResult, classify_status
 from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler, build_eviction_rule
-from pinfold.explain.rules.repeats import History
+from pinfold.explain.rules.eviction_backoff import History
 from pinfold.model.pod import Pod as AgentPod
 from pinfold.pods.formats.workloads.replicas import decode_replicas
 from pinfold.policies.pods.replicas import ReplicaListing

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pinfold.checkpoints.formats import state
 from pinfold.checkpoints.formats.kubelet import checksum
-from pinfold.commands import pods as pod_files
+from pinfold.commands.common import pod_arguments as pod_files
 from pinfold.config import yaml_file
 from pinfold.daemon.control import server as control
 from pinfold.daemon.publish import event_writer as events
 from pinfold.enforcement.formats import nri
-from pinfold.explain.rules import details as explain
+from pinfold.explain.rules import derivation as explain
 from pinfold.model import cpuset, quantity
 from pinfold.parts.queues.accountant import grpc as queue_grpc
 from pinfold.parts.queues.accountant import object_files

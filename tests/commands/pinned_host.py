@@ -13,7 +13,7 @@ from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.options import QueueOptions
-from pinfold.parts.teams.access import QueueAccess
+from pinfold.parts.teams.accountant_connection import QueueAccess
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.service_node import PID, ROOT, Node
 from tests.parts.teams.queued_host import LABEL, queue

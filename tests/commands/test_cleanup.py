@@ -13,7 +13,7 @@ from pinfold.isolation.rules.cpus import IsolationTarget
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.occupancy.delivery.cleanup import DEVICE_PLUGINS
 from pinfold.startup.last_failure import LastFailure, save_failure
-from pinfold.tools.doctor.agent import NOT_RUNNING, probe_agent
+from pinfold.tools.doctor.agent_health import NOT_RUNNING, probe_agent
 from tests.harness.agents import TWO_SOCKETS, running
 from tests.harness.states import small_state
 from tests.isolation.scripted_host import ScriptedHost, goal

@@ -13,16 +13,16 @@ from click.testing import CliRunner
 from pinfold import __version__
 from pinfold.checkpoints.formats.state import SCHEMA, encode
 from pinfold.checkpoints.store import StateStore
-from pinfold.commands.config import check
+from pinfold.commands.config.command import check
 from pinfold.commands.doctor import command
 from pinfold.config.load import LoadedConfig, load
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError
 from pinfold.model.state import EMPTY_STATE
 from pinfold.parts.queues.accountant.store import AccountantStore
-from pinfold.tools.doctor import agent as doctor_agent
-from pinfold.tools.doctor.agent import NOT_RUNNING, probe_agent
-from pinfold.tools.doctor.node import check_pods
+from pinfold.tools.doctor import agent_health as doctor_agent
+from pinfold.tools.doctor.agent_health import NOT_RUNNING, probe_agent
+from pinfold.tools.doctor.node_requirements import check_pods
 from tests.enforcement.cgroups.scripted_manager import ScriptedManager
 from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.harness.forked import run_pinfold

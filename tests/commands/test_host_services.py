@@ -16,8 +16,9 @@ from click.testing import CliRunner, Result
 
 from pinfold.commands.host_services import command
 from pinfold.config.load import ConfigError
+from pinfold.isolation.service_drop_ins import FILE_NAME, HOST_UNITS, MARK
 from pinfold.model.cpuset import CPUSet
-from pinfold.pins.service_drop_ins import FILE_NAME, HOST_UNITS, MARK, HostServicesError
+from pinfold.pins.drop_in_files import HostServicesError
 from tests.harness.agents import TWO_SOCKETS, pod_text, running
 from tests.harness.files import copy_fixture, fail_rename
 

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from pinfold.commands.cli import main
-from pinfold.commands.pods import is_file_argument
+from pinfold.commands.common.pod_arguments import is_file_argument
 from pinfold.commands.status import format_node_status
 from pinfold.support.parsing.documents import MAX_BYTES
 from tests.harness.agents import Agent, pod_text, running

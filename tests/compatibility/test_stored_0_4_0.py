@@ -21,7 +21,7 @@ from pinfold.occupancy.annotations.status import PodState, decode_pod_status
 from pinfold.occupancy.cluster.nodes import decode_published_topology
 from pinfold.parts.queues.accounting.node_report import decode_report
 from pinfold.parts.queues.rules.charge import NANO, NO_AMOUNTS
-from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.parts.teams.evictions_file import EvictionsFile
 from pinfold.policies.pods.cpu_preferences import granted_preferences
 from pinfold.reconcile.records.decisions import with_core_facts
 from pinfold.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens

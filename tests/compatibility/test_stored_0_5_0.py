@@ -9,8 +9,8 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats import state as state_file
-from pinfold.parts.teams.evictions import EvictionsFile
-from pinfold.pins.inhibitors import inhibitor_path, list_inhibitors
+from pinfold.parts.teams.evictions_file import EvictionsFile
+from pinfold.pins.inhibitor_links import inhibitor_path, list_inhibitors
 from pinfold.pins.services import lacks_inhibitor_check
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
 from tests.harness.claim_node import APIServer, agent_of, pinned

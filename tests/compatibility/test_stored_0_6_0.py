@@ -13,7 +13,7 @@ from pinfold.enforcement.late_start_record import LateStartsFile
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.eviction import SavedUnit
 from pinfold.model.state import Obligation
-from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.parts.teams.evictions_file import EvictionsFile
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, cpus
 from tests.harness.agents import TWO_SOCKETS, Agent, launched
 from tests.harness.waiting import wait_for_value

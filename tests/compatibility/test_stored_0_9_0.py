@@ -11,8 +11,8 @@ from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats import state as state_file
 from pinfold.model.eviction import SavedUnit
 from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
-from pinfold.parts.teams.evictions import EvictionsFile
-from pinfold.pins.inhibitors import list_inhibitors
+from pinfold.parts.teams.evictions_file import EvictionsFile
+from pinfold.pins.inhibitor_links import list_inhibitors
 from pinfold.pods.desired import DesiredPod
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost, restore_links
 from tests.harness.agents import running

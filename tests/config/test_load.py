@@ -10,8 +10,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands.config import command
-from pinfold.commands.options import parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
+from pinfold.commands.config.command import command
 from pinfold.config.load import ConfigError, LoadedConfig, load
 from pinfold.config.schema import Config
 from pinfold.config.setup.managers import compute_reserved_resources

@@ -19,10 +19,10 @@ from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.hold_record import MemoryHoldsFile
 from pinfold.model.resource_claims import ClaimReference
-from pinfold.parts.teams.access import QueueAccess
+from pinfold.parts.teams.accountant_connection import QueueAccess
 from pinfold.parts.teams.reclaim import HostReclaim
 from pinfold.parts.teams.review import QueueReview
-from pinfold.pins.inhibitors import list_inhibitors, set_inhibitors
+from pinfold.pins.inhibitor_links import list_inhibitors, set_inhibitors
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
 from pinfold.reconcile.eviction import EvictionRule
@@ -39,7 +39,7 @@ INNER_FUNCTIONS = [
     "pinfold.daemon.pins.host_workloads.PinWatch.update",
     "pinfold.daemon.observe.resource_claims.ClaimWatch.update",
     "pinfold.parts.teams.review.QueueReview.update",
-    "pinfold.parts.teams.access.update_messages",
+    "pinfold.parts.teams.accountant_connection.update_messages",
     "pinfold.parts.teams.reclaim.decide_evictions",
     "pinfold.parts.queues.host.gate.HostQueues.check",
     "pinfold.parts.queues.host.gate.HostQueues.order",

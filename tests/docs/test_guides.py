@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.commands.run_directory import EXAMPLE
+from pinfold.commands.run.directory import EXAMPLE
 from pinfold.daemon.control.client import CONTROL_SOCKET
 from tests.docs.local_guides import Terminal, local_blocks
 from tests.docs.pages import ROOT

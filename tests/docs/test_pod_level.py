@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from pinfold.commands.cli import main
-from pinfold.commands.run_directory import unpack_sample_machine
+from pinfold.commands.run.directory import unpack_sample_machine
 from tests.docs.pages import ROOT, fenced
 from tests.harness.agents import TWO_SOCKETS, running
 

@@ -14,7 +14,7 @@ from pinfold.model.problems import describe_failure
 from pinfold.parts.queues.accountant.object_files import ObjectFileError, ObjectFiles
 from pinfold.pods.sources.manifests import ManifestDirectory
 from pinfold.support.servers.sockets import SocketAccess, SocketFile
-from pinfold.tools.doctor.node import Severity, check_writable_directories
+from pinfold.tools.doctor.node_requirements import Severity, check_writable_directories
 from tests.harness.agents import pod_text
 from tests.harness.states import small_state
 

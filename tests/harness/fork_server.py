@@ -21,11 +21,11 @@ from pathlib import Path
 MAX_REQUEST_BYTES = 1 << 20
 PRELOADED = (
     "pinfold.commands.cli",
-    "pinfold.commands.demo",
+    "pinfold.commands.demo.command",
     "pinfold.commands.gather",
     "pinfold.commands.replay",
-    "pinfold.commands.run",
-    "pinfold.commands.queues_serve",
+    "pinfold.commands.run.command",
+    "pinfold.commands.queues.serve",
     "pinfold.commands.scheduler_extender",
     "pinfold.startup.run",
     "pinfold.occupancy.delivery.pod_annotations",

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from fnmatch import fnmatch
 from pathlib import PurePosixPath
 
-from pinfold.commands.pin import HostClients, pin_workload, unpin_workload
+from pinfold.commands.pin.command import HostClients, pin_workload, unpin_workload
 from pinfold.daemon.control.client import ControlClient
 from pinfold.daemon.control.server import ControlServer
 from pinfold.daemon.decide.state import LoopOptions

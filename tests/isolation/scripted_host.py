@@ -18,8 +18,8 @@ from pinfold.isolation.host_record import HostRecordFile
 from pinfold.isolation.isolator import Isolator
 from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget, workload_cgroups
 from pinfold.isolation.settings import HostFiles, HostSettings
+from pinfold.isolation.unit_settings import UnitReader
 from pinfold.model.cpuset import CPUSet
-from pinfold.pins.units import UnitReader
 from pinfold.topology.sysfs.files import parse_mask
 from tests.harness.delays import delay
 from tests.harness.faults import Strike, StruckOps, nothing

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from pinfold.commands import agent_discovery
+from pinfold.commands.common import agent_discovery
 from pinfold.config import load, misplaced
 from tests.mistakes.verdicts import check_mistakes
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from pinfold.config.load import load
-from pinfold.parts.queues.accountant.objects import QueueObjectPoller
+from pinfold.parts.queues.accountant.object_loading import QueueObjectPoller
 from pinfold.parts.queues.accountant.server import options_from_config
 from pinfold.parts.queues.accountant.service import AccountantService
-from pinfold.parts.teams.access import build_queue_access
+from pinfold.parts.teams.accountant_connection import build_queue_access
 from pinfold.support.servers.health import HealthChecks
 from pinfold.tools.doctor.config_findings import Impact, Target, check_config
 from tests.parts.teams.queued_host import QueuedHost

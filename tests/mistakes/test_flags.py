@@ -116,7 +116,7 @@ def test_mistake_in_a_command_line_is_named(check, agent):
 @pytest.mark.long
 def test_mistake_in_a_value_of_pin_or_unpin_is_named(long_tier, tmp_path, monkeypatch):
     machine = Node(tmp_path)
-    monkeypatch.setattr("pinfold.commands.pin._create_host_clients", lambda socket: machine.host)
+    monkeypatch.setattr("pinfold.commands.pin.command._create_host_clients", lambda socket: machine.host)
 
     @cache
     def run_and_undo(*arguments):

@@ -52,7 +52,7 @@ AS_A_USER = (
     *("systemd-run", "--quiet", "--pipe", "--wait", "-pUser=nobody", "-pProtectProc=invisible"),
     *("-pEnvironment=PYTHONPATH=/opt/pinfold/site", "python3", "-c"),
     (
-        "import json; from pinfold.commands.explain_interference import diagnose_interference; "
+        "import json; from pinfold.commands.explain.interference import diagnose_interference; "
         "print(json.dumps(diagnose_interference(json.load(open('/run/site.json')))))"
     ),
 )

@@ -211,8 +211,8 @@ def hand_pinned_units() -> Any:
     from pinfold.commands.doctor import _check_host_units
     from pinfold.config.load import load
     from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+    from pinfold.isolation.unit_settings import UnitReader, query_unit_settings
     from pinfold.model.cpuset import CPUSet
-    from pinfold.pins.units import UnitReader, query_unit_settings
 
     db, cache = (pod(name)["containers"][0]["cpus"] for name in ("db", "cache"))
     first, second = CPUSet.parse(cache)

@@ -15,7 +15,7 @@ from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.state import PodPhase, ResizeState
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.host.gate import HostQueues
-from pinfold.parts.teams.access import QueueAccess
+from pinfold.parts.teams.accountant_connection import QueueAccess
 from pinfold.parts.teams.rules.handler import QueueHandler
 from pinfold.parts.teams.rules.membership import RemoteAnswers
 from pinfold.parts.teams.rules.overtaking import WaitingLines

@@ -11,7 +11,7 @@ import pytest
 
 from pinfold.checkpoints.formats import state
 from pinfold.checkpoints.store import StateStore
-from pinfold.commands import pods as pod_files
+from pinfold.commands.common import pod_arguments as pod_files
 from pinfold.config import yaml_file
 from pinfold.errors import AgentError
 from pinfold.parts.queues.accountant import object_files

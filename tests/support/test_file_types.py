@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.checkpoints.direct_access import read_state
-from pinfold.commands.undo import SavedFile
+from pinfold.commands.common.undo import SavedFile
 from pinfold.config.files import find_config_files
 from pinfold.config.kubelet.merged import read_kubelet_config
 from pinfold.config.load import ConfigError

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.commands.config import describe_config_effects
+from pinfold.commands.config.command import describe_config_effects
 from pinfold.config.kubelet.distributions import DISTRIBUTIONS
 from pinfold.config.load import load
 from tests.harness.agents import TWO_SOCKETS

@@ -12,10 +12,10 @@ import click
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.direct_access import lock_state, read_state
 from pinfold.checkpoints.store import PID_NAME
-from pinfold.commands.group import CommandGroup
-from pinfold.commands.options import add_config_options, parse_config_overrides, require_finite
+from pinfold.commands.common.group import CommandGroup
+from pinfold.commands.common.options import add_config_options, parse_config_overrides, require_finite
+from pinfold.commands.common.undo import explain_failure
 from pinfold.commands.release import format_release_changes
-from pinfold.commands.undo import explain_failure
 from pinfold.config.load import load
 from pinfold.config.schema import Config, DevicePluginSection
 from pinfold.config.setup.sources import node_name, resolve_apiserver_connection

@@ -13,8 +13,8 @@ from typing import ClassVar
 
 import click
 
-from pinfold.commands.environment import SOCKET_VARIABLE, find_ignored_variables
-from pinfold.commands.group import CommandGroup
+from pinfold.commands.common.environment import SOCKET_VARIABLE, find_ignored_variables
+from pinfold.commands.common.group import CommandGroup
 from pinfold.errors import AgentError
 from pinfold.support.display.terminal_text import labelled
 from pinfold.support.output import format_hint, print_line, print_lines
@@ -23,13 +23,13 @@ from pinfold.support.output import format_hint, print_line, print_lines
 # no command.
 COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Getting started": {
-        "demo": ("pinfold.commands.demo", "Run a short demo; no root required."),
-        "run": ("pinfold.commands.run", "Run the agent in the foreground."),
+        "demo": ("pinfold.commands.demo.command", "Run a short demo; no root required."),
+        "run": ("pinfold.commands.run.command", "Run the agent in the foreground."),
         "status": ("pinfold.commands.status", "Show the CPUs and memory allocated to each pod."),
-        "explain": ("pinfold.commands.explain", "Show where a pod would run, or why it is rejected."),
-        "pin": ("pinfold.commands.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
+        "explain": ("pinfold.commands.explain.command", "Show where a pod would run, or why it is rejected."),
+        "pin": ("pinfold.commands.pin.command:pin", "Pin a systemd service or container to exclusive CPUs."),
         "doctor": ("pinfold.commands.doctor", "Diagnose this node, the configuration and the agent."),
-        "docs": ("pinfold.commands.docs", "Read the manual."),
+        "docs": ("pinfold.commands.docs.command", "Read the manual."),
     },
     "Inspecting the node": {
         "topology": ("pinfold.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
@@ -37,13 +37,13 @@ COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "occupancy": ("pinfold.commands.occupancy", "Show what pods occupy, including pending resizes."),
     },
     "Host workloads": {
-        "unpin": ("pinfold.commands.pin:unpin", "Undo `pinfold pin`."),
+        "unpin": ("pinfold.commands.pin.command:unpin", "Undo `pinfold pin`."),
         "exec": ("pinfold.commands.exec", "Run a command on the CPUs and memory of a container."),
         "host-services": ("pinfold.commands.host_services", "Restrict the host's services to the reserved CPUs."),
     },
     "Managing the agent": {
-        "config": ("pinfold.commands.config", "Check, show or reload the configuration."),
-        "checkpoint": ("pinfold.commands.checkpoint", "Inspect, repair, import and export state files."),
+        "config": ("pinfold.commands.config.command", "Check, show or reload the configuration."),
+        "checkpoint": ("pinfold.commands.checkpoint.command", "Inspect, repair, import and export state files."),
         "pause": ("pinfold.commands.pause", "Pause or resume exclusive allocations."),
         "release": ("pinfold.commands.release", "Undo all CPU pinning until the agent is resumed."),
         "uninstall": ("pinfold.commands.uninstall", "Remove pinfold and its changes from this host."),
@@ -58,7 +58,7 @@ COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "help": ("pinfold.commands.about:usage", "Show the help for a command."),
     },
     "Optional parts (alpha; off by default)": {
-        "queues": ("pinfold.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
+        "queues": ("pinfold.commands.queues.command", "Show queue quotas, check resizes and simulate reclaim."),
     },
     "Run by the Helm chart": {
         "scheduler-extender": (

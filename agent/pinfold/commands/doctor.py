@@ -16,8 +16,8 @@ from pinfold.checkpoints import file_names
 from pinfold.checkpoints.direct_access import read_state
 from pinfold.checkpoints.mode import Mode, ModeFile
 from pinfold.checkpoints.store import NAME, lock_holder_pid
-from pinfold.commands.agent_discovery import find_config
-from pinfold.commands.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.agent_discovery import find_config
+from pinfold.commands.common.options import add_config_options, parse_config_overrides
 from pinfold.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from pinfold.config.load import LoadedConfig, load
 from pinfold.config.schema import Config, EnforcementSection
@@ -69,11 +69,11 @@ from pinfold.support.display.terminal_text import labelled
 from pinfold.support.kube.client import StatusError
 from pinfold.support.output import add_output_option, print_result
 from pinfold.support.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
-from pinfold.tools.doctor import node as doctor_checks
-from pinfold.tools.doctor.agent import NOT_RUNNING, find_agent_processes, probe_agent
+from pinfold.tools.doctor import node_requirements as doctor_checks
+from pinfold.tools.doctor.agent_health import NOT_RUNNING, find_agent_processes, probe_agent
 from pinfold.tools.doctor.config_findings import Impact, check_config, describe_sources
 from pinfold.tools.doctor.kubelet_dependents import is_kata_running
-from pinfold.tools.doctor.node import CheckResult, Severity
+from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.tools.doctor.reboot import check_reboot
 from pinfold.tools.doctor.resource_claims import check_claimable_devices
 from pinfold.tools.doctor.runtime import DOCKER_HINT, check_container_runtime, uses_docker_engine

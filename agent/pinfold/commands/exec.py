@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from pinfold.commands.options import add_socket_option
+from pinfold.commands.common.options import add_socket_option
 from pinfold.daemon.control.client import (
     FINISHED,
     PREPARE,

@@ -24,8 +24,8 @@ from pinfold import __version__
 from pinfold.checkpoints.formats.state import MAX_BYTES as MAX_STATE_BYTES
 from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.checkpoints.store import NAME
-from pinfold.commands.agent_discovery import find_config
-from pinfold.commands.options import add_config_options, add_socket_option, parse_config_overrides
+from pinfold.commands.common.agent_discovery import find_config
+from pinfold.commands.common.options import add_config_options, add_socket_option, parse_config_overrides
 from pinfold.config.load import load
 from pinfold.config.schema import Config
 from pinfold.config.setup.kubelet.version import apply_node_version, read_saved_version

@@ -9,8 +9,8 @@ from pathlib import Path, PurePosixPath
 
 import click
 
-from pinfold.commands.options import add_config_options, parse_config_overrides
-from pinfold.commands.undo import undo_on_failure
+from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.undo import undo_on_failure
 from pinfold.config.load import ConfigError, load
 from pinfold.config.schema import Config
 from pinfold.config.setup.kubelet.settings import kubelet_cgroup_root
@@ -21,10 +21,11 @@ from pinfold.daemon.pins.confined_units import read_confined_units
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.errors import BadInputError
 from pinfold.isolation.rules.cpus import workload_cgroups
+from pinfold.isolation.service_drop_ins import HOST_UNITS, MARK, drop_ins, every_path, host_unit_of
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.text.plurals import format_count, format_cpus
-from pinfold.pins import service_drop_ins as drop_in_files
-from pinfold.pins.service_drop_ins import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
+from pinfold.pins import drop_in_files
+from pinfold.pins.drop_in_files import FileAction, FileChange
 from pinfold.policies.host_confinement import PROCESS, is_system_service
 from pinfold.policies.managers import start
 from pinfold.support.display.terminal_text import unwrapped

@@ -15,8 +15,8 @@ import click
 
 from pinfold import __version__
 from pinfold.commands.cli import run_command
-from pinfold.commands.group import CommandGroup
-from pinfold.commands.pods import MAX_FILE_BYTES, add_filename_option, read_manifest_files
+from pinfold.commands.common.group import CommandGroup
+from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, add_filename_option, read_manifest_files
 from pinfold.errors import AgentError, BadInputError
 from pinfold.occupancy.annotations.status import PodState
 from pinfold.occupancy.cluster.nodes import (

@@ -18,9 +18,9 @@ from google.protobuf.json_format import MessageToDict
 
 from pinfold.client import Connection, connect, get_occupancy, watch_occupancy
 from pinfold.client.channel import TIMEOUT_SECONDS
-from pinfold.commands.agent_discovery import find_node_socket
-from pinfold.commands.options import add_namespace_option
-from pinfold.commands.pods import (
+from pinfold.commands.common.agent_discovery import find_node_socket
+from pinfold.commands.common.options import add_namespace_option
+from pinfold.commands.common.pod_arguments import (
     add_filename_option,
     format_problems,
     read_pod_names,

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from pinfold.commands.options import add_socket_option, select_agent_to_change
+from pinfold.commands.common.options import add_socket_option, select_agent_to_change
 from pinfold.daemon.control.client import ControlClient, RemoteError
 from pinfold.model.text.plurals import format_count
 from pinfold.support.output import print_line

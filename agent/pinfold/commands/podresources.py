@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
-from pinfold.commands.agent_discovery import find_podresources_socket
-from pinfold.commands.group import CommandGroup
-from pinfold.commands.options import add_namespace_option, require_finite
+from pinfold.commands.common.agent_discovery import find_podresources_socket
+from pinfold.commands.common.group import CommandGroup
+from pinfold.commands.common.options import add_namespace_option, require_finite
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import join_names
 from pinfold.podresources.client import (

@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from pinfold.checkpoints import file_names
-from pinfold.commands.agent_discovery import find_config
-from pinfold.commands.options import (
+from pinfold.commands.common.agent_discovery import find_config
+from pinfold.commands.common.options import (
     add_config_options,
     add_socket_option,
     parse_config_overrides,
@@ -61,7 +61,7 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
 
 
 def _release_with_agent(socket: Path, *, apply: bool) -> Mapping[str, Any]:
-    from pinfold.commands.pin_evictions import list_saved_units
+    from pinfold.commands.pin.evictions import list_saved_units
 
     agent, units = ControlClient(socket), []
     with suppress(AgentVersionError):  # that agent starts the evicted units too, but the result does not list them
@@ -77,8 +77,8 @@ def _release_with_agent(socket: Path, *, apply: bool) -> Mapping[str, Any]:
 
 def _start_evicted_units(result: Mapping[str, Any], directory: Path, *, apply: bool) -> Mapping[str, Any]:
     from pinfold.enforcement.cgroups.systemd.client import SystemdBus
-    from pinfold.parts.teams.evicted_services import EvictedServices
-    from pinfold.parts.teams.evictions import EvictionsFileError
+    from pinfold.parts.teams.evictions_file import EvictionsFileError
+    from pinfold.parts.teams.offline_return import EvictedServices
 
     services = EvictedServices(directory, SystemdBus(), {})
     try:

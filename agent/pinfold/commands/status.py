@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from pinfold.checkpoints.formats.evictions import describe_pending_starts
-from pinfold.commands.options import add_namespace_option, add_socket_option
-from pinfold.commands.pods import (
+from pinfold.commands.common.options import add_namespace_option, add_socket_option
+from pinfold.commands.common.pod_arguments import (
     add_filename_option,
     format_problems,
     read_pod_names,

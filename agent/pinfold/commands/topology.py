@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from pinfold.commands.agent_discovery import find_config
-from pinfold.commands.options import add_sample_option
+from pinfold.commands.common.agent_discovery import find_config
+from pinfold.commands.common.options import add_sample_option
 from pinfold.pods.device_locality import list_devices
 from pinfold.support.output import print_document, print_line, print_lines, serialize_json_or_yaml, terminal_width
 from pinfold.topology.display.encoding import render_json

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from pinfold.commands.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.options import add_config_options, parse_config_overrides
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.text.plurals import format_count
 from pinfold.support.file_types import exists

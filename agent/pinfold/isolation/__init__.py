@@ -11,6 +11,6 @@
 | irqbalance.py | irqbalance's socket |
 | watch.py | notifications of new cgroups and units |
 
-The drop-ins of `pinfold host-services` are in `pinfold.pins.service_drop_ins`, and the checks of `pinfold pin` in
+The drop-ins of `pinfold host-services` are in `pinfold.isolation.service_drop_ins`, and the checks of `pinfold pin` in
 `pinfold.pins.services`.
 """

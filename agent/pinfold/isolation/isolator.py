@@ -46,10 +46,10 @@ from pinfold.isolation.settings import (
     TargetSettings,
     UnmovableIRQError,
 )
+from pinfold.isolation.unit_settings import UnitReader, UnitSettings, UnitsPendingError
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.problems import as_agent_error
 from pinfold.model.text.plurals import format_cpus
-from pinfold.pins.units import UnitReader, UnitSettings, UnitsPendingError
 from pinfold.policies.host_confinement import (
     CONFLICT_HINT,
     Confinement,

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pinfold.enforcement.rules.systemd_units import needs_stop_guard
-from pinfold.pins.service_drop_ins import FileAction, FileChange, apply_drop_in_changes
+from pinfold.pins.drop_in_files import FileAction, FileChange, apply_drop_in_changes
 from pinfold.policies.pods.host_workloads import uid_of_workload_slice
 
 _TEXT = "# Written by pinfold, so that `systemctl stop 'pinfold*'` stops no workload.\n[Unit]\nRefuseManualStop=yes\n"

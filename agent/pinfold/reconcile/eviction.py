@@ -1,6 +1,6 @@
 """Finds the pods whose eviction timers run, and the next one whose timer has expired.
 
-`pinfold.explain.rules.replacement` then decides whether that pod is evicted.
+`pinfold.explain.rules.eviction_decision` then decides whether that pod is evicted.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ from pinfold.daemon.publish.decision_log import DecisionLog
 from pinfold.daemon.publish.publisher import Publisher
 from pinfold.daemon.publish.startup_taint import StartupTaint
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
-from pinfold.explain.rules.replacement import describe_replacement_without_eviction
+from pinfold.explain.rules.eviction_decision import describe_replacement_without_eviction
 from pinfold.isolation.rules.cpus import workload_cgroups
 from pinfold.model.state import PodRecord, State
 from pinfold.podresources.view import Shape
@@ -220,7 +220,7 @@ def run(
             yield ExecKillWatch(enforcement)
             access = None
             if state_manager.rules.options.has_accountant:
-                from pinfold.parts.teams.access import build_queue_access
+                from pinfold.parts.teams.accountant_connection import build_queue_access
 
                 access = build_queue_access(
                     config, queues, senders, reporter, state_manager, is_read_only=bool(backend.conflicts)

@@ -10,10 +10,10 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands import config as config_command
+from pinfold.commands.checkpoint.exporting import export_command
+from pinfold.commands.checkpoint.importing import import_command
+from pinfold.commands.config import command as config_command
 from pinfold.commands.doctor import run_checks
-from pinfold.commands.handover import import_command
-from pinfold.commands.handover_export import export_command
 from pinfold.config.kubelet.locate import locate_kubelet
 from pinfold.config.load import ConfigError, load
 from pinfold.config.setup.kubelet.policy import detect_kubelet_policy

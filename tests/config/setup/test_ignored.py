@@ -11,9 +11,9 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands import queues_serve
-from pinfold.commands.config import check
+from pinfold.commands.config.command import check
 from pinfold.commands.doctor import command as doctor
+from pinfold.commands.queues import serve as queues_serve
 from pinfold.config import load as loading
 from pinfold.config.load import ConfigError, load
 from pinfold.config.setup.ignored import find_ignored_settings

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.commands.config import describe_config_effects
+from pinfold.commands.config.command import describe_config_effects
 from pinfold.config.load import load
 from pinfold.config.schema import Config
 from pinfold.config.setup.managers import node_capacity

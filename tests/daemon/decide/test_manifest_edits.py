@@ -7,7 +7,7 @@ import pytest
 
 from pinfold.commands.status import format_node_status
 from pinfold.pods.formats.manifests import decode_manifests
-from pinfold.tools.doctor.node import check_agent_problems, check_pods
+from pinfold.tools.doctor.node_requirements import check_agent_problems, check_pods
 from tests.parts.teams.queued_host import QueuedHost, queue
 
 PREFERENCES = "pinfold.dev/cpu-preferences"

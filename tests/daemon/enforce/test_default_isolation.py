@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 import click
 import pytest
 
-from pinfold.commands.pin_result import describe_other_services
+from pinfold.commands.pin.result import describe_other_services
 from pinfold.commands.status import format_node_status
 from pinfold.daemon.enforce import host_isolation
 from pinfold.daemon.enforce.host_isolation import HostIsolation, runs_in_installed_unit

@@ -17,7 +17,7 @@ from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.managers import ManagerConfig, start
 from pinfold.status.display.page.status_page import PageContent, render_body
 from pinfold.status.formats.node_messages import node_message, pod_message
-from pinfold.tools.doctor.node import Severity, check_container_enforcement
+from pinfold.tools.doctor.node_requirements import Severity, check_container_enforcement
 from pinfold.tools.doctor.redaction import Redaction
 from tests.daemon.scripted_node import Node
 from tests.harness.state_managers import rules

@@ -6,7 +6,7 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.daemon.evictions.history import EvictionHistoryError, load_history, save_history
-from pinfold.explain.rules.repeats import Repeats, Series
+from pinfold.explain.rules.eviction_backoff import Repeats, Series
 
 
 def test_saved_history_is_loaded_whole(tmp_path):

@@ -13,7 +13,7 @@ import pytest
 
 from pinfold.explain.display.explanation import explain
 from pinfold.explain.rules.advice import advised
-from pinfold.explain.rules.details import MAX_SIZE_TRIALS, find_smaller_request
+from pinfold.explain.rules.derivation import MAX_SIZE_TRIALS, find_smaller_request
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from pinfold.explain.rules.advice import AdmissionTrials
-from pinfold.explain.rules.remedies import RemedyFinder
+from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import PREFER_ISOLATED

@@ -16,7 +16,7 @@ from pinfold.parts.queues.accounting.node_report import report_of_occupancy
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.values import Queue, ResourceQuantities
-from pinfold.parts.teams.access import QueueAccess
+from pinfold.parts.teams.accountant_connection import QueueAccess
 from pinfold.parts.teams.reclaim import HostReclaim
 from pinfold.parts.teams.review import QueueReview
 from pinfold.parts.teams.rules.unit_graph import StartPlan, StopPlan

@@ -15,7 +15,7 @@ from pinfold.parts.queues.accounting.activity import Activity
 from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.display.text import accountant_lines
 from pinfold.parts.queues.values import ZERO
-from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.parts.teams.evictions_file import EvictionsFile
 from pinfold.parts.teams.rules.reclaim import decide_evictions
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial
 from pinfold.reconcile.observation import Observation

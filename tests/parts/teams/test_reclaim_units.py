@@ -16,7 +16,7 @@ from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.formats.queue_objects import QueueObjects
 from pinfold.parts.queues.values import PodGroup
 from pinfold.parts.teams.rules.unit_graph import StartPlan, StopPlan
-from pinfold.pins.inhibitors import inhibitor_path
+from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.policies.pods.host_workloads import may_be_evicted
 from pinfold.tools.doctor.redaction import Redaction
 from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue

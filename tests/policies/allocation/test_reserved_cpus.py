@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from pinfold.explain.rules.details import Nearest, derive
+from pinfold.explain.rules.derivation import Nearest, derive
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import State

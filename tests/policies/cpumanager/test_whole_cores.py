@@ -9,7 +9,7 @@ from itertools import combinations, count
 import pytest
 
 from pinfold.explain.rules.advice import advised
-from pinfold.explain.rules.details import derive
+from pinfold.explain.rules.derivation import derive
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import Epoch, FirstGrant, State

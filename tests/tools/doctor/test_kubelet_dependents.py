@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pinfold.tools.doctor.kubelet_dependents import warn_about_dependent_programs
-from pinfold.tools.doctor.node import check_conflicting_services
+from pinfold.tools.doctor.node_requirements import check_conflicting_services
 
 
 @pytest.mark.parametrize(

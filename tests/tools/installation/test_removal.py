@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.checkpoints.store import StateLockedError, StateStore
-from pinfold.pins import service_drop_ins as host_services
+from pinfold.isolation import service_drop_ins
 from pinfold.pins.services import PIN_MARK
 from pinfold.tools.installation.host import PLUGIN_UNIT
 from pinfold.tools.installation.package import configure
@@ -37,7 +37,7 @@ PINS = {
     "/run/systemd/system.control/pinfold.slice.d/50-CPUWeight.conf": "",
 }
 NODE = {
-    "/etc/systemd/system/system.slice.d/50-pinfold.conf": f"{host_services.MARK}\n",
+    "/etc/systemd/system/system.slice.d/50-pinfold.conf": f"{service_drop_ins.MARK}\n",
     "/var/lib/kubelet/device-plugins/pinfold/tokens": "",
     "/var/lib/pinfold/mode": "paused\n",
     "/run/pinfold/pod-resources/kubelet.sock": "",

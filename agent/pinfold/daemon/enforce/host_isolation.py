@@ -44,11 +44,11 @@ from pinfold.isolation.rules.isolated_pins import (
     select_isolated_cpus,
 )
 from pinfold.isolation.settings import HostSettingError, HostSettings, check_service_isolation_support
+from pinfold.isolation.unit_settings import UnitReader
 from pinfold.isolation.watch import FILE_CHANGES, NEW_CHILDREN, REMOVED_CHILDREN, WRITES, ChangeWatch
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import Problem
 from pinfold.model.status_keys import HostIsolationEntry, IsolationPart
-from pinfold.pins.units import UnitReader
 from pinfold.policies.host_confinement import ALLOWED_CPUS, Confinement, parent_cgroup
 from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name

@@ -8,7 +8,7 @@ from pathlib import Path
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file
 from pinfold.errors import AgentError
-from pinfold.explain.rules.repeats import History, Repeats, Series
+from pinfold.explain.rules.eviction_backoff import History, Repeats, Series
 from pinfold.support.parsing.fields import Field, FieldError
 
 _SCHEMA = 1

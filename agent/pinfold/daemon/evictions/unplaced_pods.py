@@ -1,6 +1,6 @@
 """Evicts Kubernetes pods that lack their exclusive resources, one at a time. Eviction is disabled by default.
 
-This module keeps the time and sends the requests. The rules are in `pinfold.explain.rules.replacement`.
+This module keeps the time and sends the requests. The rules are in `pinfold.explain.rules.eviction_decision`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from pinfold.daemon.decide.state import NodeRules, Snapshot, StateManager
 from pinfold.daemon.evictions.evictor import EvictionOutcome, EvictionResult, Evictor
 from pinfold.daemon.evictions.history import EvictionHistoryError, load_history, save_history
 from pinfold.daemon.features import Feature
-from pinfold.explain.rules.remedies import RemedyFinder
-from pinfold.explain.rules.repeats import History, add_eviction, without_old_series
-from pinfold.explain.rules.replacement import Action, Verdict, decide_eviction, describe_defect
+from pinfold.explain.rules.eviction_backoff import History, add_eviction, without_old_series
+from pinfold.explain.rules.eviction_decision import Action, Verdict, decide_eviction, describe_defect
+from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, State
 from pinfold.pods.desired import DesiredPod

@@ -27,7 +27,7 @@ from pinfold.enforcement.rules.interference import (
 )
 from pinfold.enforcement.rules.verification import NodeVerification
 from pinfold.enforcement.target import EnforcementTarget
-from pinfold.explain.activity import is_virtual_machine, read_cpu_times
+from pinfold.explain.cpu_activity import is_virtual_machine, read_cpu_times
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.status.formats.interference import encode_measurement

@@ -27,8 +27,8 @@ from pinfold.errors import AgentError
 from pinfold.isolation.isolator import Isolator
 from pinfold.isolation.rules.cpus import workload_cgroups
 from pinfold.isolation.settings import HostSettingError
+from pinfold.isolation.unit_settings import UnitSettings, UnitsPendingError
 from pinfold.model.problems import Problem, describe_failure
-from pinfold.pins.units import UnitSettings, UnitsPendingError
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.policies.avoidance import with_confined_cpus
 from pinfold.policies.host_confinement import Confinement, advise_on_conflict, describe_conflicts

@@ -31,7 +31,7 @@ from pinfold.model.pod import MEMORY, Pod
 from pinfold.model.problems import Problem, ProblemKind, advise
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
 from pinfold.model.text.verdicts import format_cause
-from pinfold.pins.inhibitors import inhibitor_path
+from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.pins.own_cgroups import ContainedSlices
 from pinfold.pins.services import drop_in_path, find_lost_settings, lacks_inhibitor_check, list_pinned_services
 from pinfold.pods.desired import DesiredPod

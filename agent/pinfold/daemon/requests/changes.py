@@ -37,7 +37,7 @@ from pinfold.model.pod import MEMORY, Container, ContainerKind, Pod
 from pinfold.model.problems import Problem, explain_missing_pod
 from pinfold.model.state import PodRecord, ResizeState, State
 from pinfold.model.text.verdicts import format_cause
-from pinfold.pins.inhibitors import inhibitor_path
+from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifests import decode_manifests

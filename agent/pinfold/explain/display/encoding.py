@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from pinfold.checkpoints.formats.allocations import block_objects, encode_core_types, encode_idle_cpus
-from pinfold.explain.rules.details import Derivation, NUMAReport
+from pinfold.explain.rules.derivation import Derivation, NUMAReport
 from pinfold.explain.rules.queue_finding import QueueFinding
 from pinfold.explain.rules.replicas import ReplicaFit
-from pinfold.explain.rules.sharing import SharingReason
+from pinfold.explain.rules.sharing_reasons import SharingReason
 from pinfold.model.cpuset import node_ids
 from pinfold.model.state import Grants
 from pinfold.pods.formats.manifests import PodManifest

@@ -14,7 +14,7 @@ from pinfold.checkpoints.formats.allocations import encode_preferences
 from pinfold.checkpoints.formats.evictions import encode_eviction
 from pinfold.explain.display.encoding import encode_explanation, encode_queue_finding, encode_replica_fit
 from pinfold.explain.display.text import render_explanation
-from pinfold.explain.rules.admission import (
+from pinfold.explain.rules.dry_run import (
     DryRun,
     LintNote,
     NodeSnapshot,

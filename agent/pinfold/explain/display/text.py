@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from pinfold.explain.display.size_changes import WHOLE_POD, describe_size_changes
-from pinfold.explain.rules.details import Derivation, NUMAReport, aligned_nodes
+from pinfold.explain.rules.derivation import Derivation, NUMAReport, aligned_nodes
 from pinfold.explain.rules.pod_state import DEGRADED, RESIZE, Condition, PodState
-from pinfold.explain.rules.sharing import SharedPoolCause, SharingReason
+from pinfold.explain.rules.sharing_reasons import SharedPoolCause, SharingReason
 from pinfold.model.cpuset import union_of
 from pinfold.model.state import Grants
 from pinfold.model.text.byte_sizes import format_bytes, format_compared_bytes

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from pinfold.explain.rules.details import (
+from pinfold.explain.rules.derivation import (
     Nearest,
     all_in_the_way,
     find_larger_request,

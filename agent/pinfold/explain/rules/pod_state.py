@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from pinfold.explain.rules.details import asked_amounts
+from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.model.state import Grants, PodRecord, ResizeState
 from pinfold.model.text.verdicts import strip_verdict
 from pinfold.policies.managers import Managers

@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import count
 
 from pinfold.explain.rules.advice import advised
-from pinfold.explain.rules.remedies import RemedyFinder
+from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, describe_failure
 from pinfold.model.state import PodRecord, ResizeState, State

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from pinfold import __version__
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, format_container_reasons
-from pinfold.explain.rules.sharing import find_sharing_reasons, main_sharing_reason
+from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask, union
 from pinfold.model.derived import IncrementalCache, reuse_equal_values
 from pinfold.model.occupancy import STATUS_ANNOTATION

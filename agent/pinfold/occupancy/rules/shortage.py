@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from pinfold.explain.rules.details import asked_amounts
+from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, union_of
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import Grants, PodPhase, PodRecord, Shortfall, State, nodes_of

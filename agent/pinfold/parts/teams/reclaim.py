@@ -25,15 +25,15 @@ from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.model.eviction import Eviction, EvictionPhase, StopEffect
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, ProblemKind
-from pinfold.parts.teams.access import QueueAccess
-from pinfold.parts.teams.evictions import EvictionsFile, EvictionsFileError
-from pinfold.parts.teams.inhibitors import StartInhibitors
+from pinfold.parts.teams.accountant_connection import QueueAccess
+from pinfold.parts.teams.evictions_file import EvictionsFile, EvictionsFileError
 from pinfold.parts.teams.rules.candidates import describe_harm, index_pods
 from pinfold.parts.teams.rules.eviction_phases import follow_evictions
 from pinfold.parts.teams.rules.handler import QueueHandler
 from pinfold.parts.teams.rules.reclaim import decide_evictions
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial, find_waiting_pods
 from pinfold.parts.teams.rules.unit_graph import StopPlan, hand_over
+from pinfold.parts.teams.start_inhibitors import StartInhibitors
 from pinfold.parts.teams.stopping import WorkloadStopper
 from pinfold.policies.pods.host_workloads import (
     is_host_workload,

@@ -10,7 +10,7 @@ from functools import partial
 from pinfold.daemon.decide.state import StateManager
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, ProblemKind
-from pinfold.parts.teams.queue_rejections import QueueRejectionsError, QueueRejectionsFile
+from pinfold.parts.teams.rejections_file import QueueRejectionsError, QueueRejectionsFile
 from pinfold.parts.teams.rules.membership import QueueGate
 from pinfold.parts.teams.rules.review import (
     StandingRejections,

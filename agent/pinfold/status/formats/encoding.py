@@ -19,9 +19,9 @@ from pinfold.enforcement.rules.verification import (
     NodeVerification,
     format_container_reasons,
 )
-from pinfold.explain.rules.details import asked_amounts
+from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.explain.rules.memory_groups import describe_running_split
-from pinfold.explain.rules.sharing import (
+from pinfold.explain.rules.sharing_reasons import (
     SharedPoolCause,
     SharingReason,
     appears_to_request_exclusive_cpus,

@@ -8,7 +8,7 @@ from pinfold.model.status_keys import NRIEntry
 from pinfold.model.text.plurals import format_count
 from pinfold.policies.pods.foreign_annotations import IRQ_BALANCING
 from pinfold.policies.pods.required_plugins import REQUIRED_PLUGINS, Validator, advise_on_validator
-from pinfold.tools.doctor.node import CheckResult, Severity
+from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 
 _UNPINNED = "containers can start unpinned after a reboot"
 _CHART_VALUE = "the chart's requiredPlugin.enabled"

@@ -13,7 +13,7 @@ from pinfold.errors import AgentError
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.formats.resource_claims import decode_resource_slice
 from pinfold.reconcile.claimed_devices import index_slices
-from pinfold.tools.doctor.node import CheckResult, Severity
+from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.topology.machine import Machine
 
 

@@ -14,7 +14,7 @@ from pinfold.config.setup.kubelet.advice import get_embedding_distribution
 from pinfold.enforcement.runtime.cri import CRIClient
 from pinfold.errors import AgentError
 from pinfold.support.process.own_pod import own_pod_name
-from pinfold.tools.doctor.node import CheckResult, Severity
+from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 
 # The chart's presets that have another socket than the default. A test compares them with its files/distributions.yaml.
 PRESET_SOCKETS = {

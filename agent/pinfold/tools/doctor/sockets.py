@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pinfold.support.servers.sockets import SocketAccess
-from pinfold.tools.doctor.node import CheckResult, Severity
+from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 
 _ACL = "system.posix_acl_access"
 

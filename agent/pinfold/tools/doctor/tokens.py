@@ -32,7 +32,7 @@ from pinfold.reconcile.tokens.token_requests import (
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.process.own_pod import hint_for_deployment, own_pod_name
-from pinfold.tools.doctor.node import CheckResult, Severity
+from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 
 _REQUEST_SECONDS = 5.0
 _LABEL = f"{NAMESPACE_LABEL}=true"

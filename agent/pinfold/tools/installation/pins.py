@@ -17,11 +17,11 @@ from pinfold.checkpoints.files import FileOps, replace_file
 from pinfold.enforcement.cgroups.errors import CgroupBusyError, CgroupGoneError, NoControllerError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.rules.systemd_units import exec_slice, unit_of
+from pinfold.isolation import service_drop_ins
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.model.cpuset import MAX_CPUS
-from pinfold.pins import service_drop_ins as host_services
 from pinfold.pins.exec_cgroups import PARENT, ExecCgroups
-from pinfold.pins.inhibitors import inhibitor_path
+from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.pins.services import PIN_MARK, drop_in_path, format_drop_in, list_pinned_services, read_drop_in_slice
 from pinfold.policies.pods.host_workloads import uid_of_workload_slice
 from pinfold.tools.installation.host import ONLY_THIS_UNIT, UNIT_DIRECTORY, Host, Step, deletions, read_text
@@ -64,14 +64,14 @@ def list_written_by_pin(directory: Path, pattern: str) -> list[Path]:
 
 def find_host_service_drop_ins(host: Host) -> list[Path]:
     """Return the files that `pinfold host-services --apply` has written."""
-    paths = (host.path("/etc/systemd") / name for name in host_services.every_path())
-    return [path for path in paths if read_text(path).startswith(host_services.MARK)]
+    paths = (host.path("/etc/systemd") / name for name in service_drop_ins.every_path())
+    return [path for path in paths if read_text(path).startswith(service_drop_ins.MARK)]
 
 
 def unconfine_host_services(host: Host, hierarchy: Hierarchy, drop_ins: Sequence[Path]) -> Iterator[Step]:
     """Yield the steps that systemd omits when it is reloaded after these drop-ins of `pinfold host-services` were deleted."""
     names = [path.parent.stem for path in drop_ins]
-    yield from widen_host_units(host, hierarchy, [name for name in names if name in host_services.HOST_UNITS])
+    yield from widen_host_units(host, hierarchy, [name for name in names if name in service_drop_ins.HOST_UNITS])
     if "system.conf" in names and host.runs_systemd:
         yield Step("let new services use all CPUs", partial(_reset_manager_affinity, host))
 

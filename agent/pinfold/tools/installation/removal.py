@@ -31,20 +31,19 @@ from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.enforcement.rules.systemd_units import exec_slice
 from pinfold.errors import AgentError
+from pinfold.isolation.service_drop_ins import HOST_UNITS
 from pinfold.model.eviction import CANCEL_REASON
 from pinfold.model.state import State
 from pinfold.parts.device_plugin.directory import PluginDirectory
-from pinfold.parts.teams.evicted_services import EvictedServices, format_start_command
-from pinfold.parts.teams.evictions import EvictionsFileError
+from pinfold.parts.teams.evictions_file import EvictionsFileError
+from pinfold.parts.teams.offline_return import EvictedServices, format_start_command
 from pinfold.pins.exec_cgroups import PARENT
-from pinfold.pins.service_drop_ins import HOST_UNITS
 from pinfold.policies.host_confinement import Confinement
 from pinfold.startup.foreign_state import has_kubelet_pods, is_state_foreign, read_state_or_empty
 from pinfold.support.file_types import exists, is_dir
 from pinfold.tools.installation import pins
 from pinfold.tools.installation.affinities import preserving_affinities, read_command_affinities
 from pinfold.tools.installation.controllers import release_controllers
-from pinfold.tools.installation.environment import COPIES, find_environment
 from pinfold.tools.installation.guards import lift_guards
 from pinfold.tools.installation.host import (
     CONFIG_DIRECTORY,
@@ -58,6 +57,7 @@ from pinfold.tools.installation.host import (
     deletions,
 )
 from pinfold.tools.installation.unpin import unpin_cgroups
+from pinfold.tools.installation.virtual_environment import COPIES, find_environment
 
 _STOP_SECONDS = 15.0  # as TimeoutStopSec= in the unit
 _SYSTEMD_SECONDS = 90.0

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from pinfold.config.schema import QueuesSection
-from pinfold.parts.queues.accountant.objects import QueueObjectPoller
+from pinfold.parts.queues.accountant.object_loading import QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import QueueQueries
 from pinfold.parts.queues.accountant.server import options_from_config
 from pinfold.parts.queues.accountant.service import AccountantService

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.commands.queues_serve import build_lease_candidate
+from pinfold.commands.queues.serve import build_lease_candidate
 from pinfold.config.load import ConfigError
 from pinfold.config.schema import Config
 from pinfold.config.setup.sources import read_pod_namespace
 from pinfold.errors import AgentError
 from pinfold.parts.queues.accountant.lease import LeaseCandidate, LeaseName
-from pinfold.parts.queues.accountant.objects import ClusterObjectCache, QueueObjectPoller
+from pinfold.parts.queues.accountant.object_loading import ClusterObjectCache, QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import StandbyError
 from pinfold.parts.queues.accountant.replica import Replica
 from pinfold.parts.queues.accountant.service import AccountantService

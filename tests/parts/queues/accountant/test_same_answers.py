@@ -11,8 +11,8 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.queues import command
-from pinfold.parts.queues.accountant.objects import QueueObjectPoller
+from pinfold.commands.queues.command import command
+from pinfold.parts.queues.accountant.object_loading import QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import QueueQueries
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pinfold.parts.queues.accountant.objects import ClusterObjectCache, QueueObjectPoller
+from pinfold.parts.queues.accountant.object_loading import ClusterObjectCache, QueueObjectPoller
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions
 from pinfold.parts.queues.accounting.resize_check import Unready

@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from pinfold.parts.queues.accountant.cluster import list_cluster_objects
-from pinfold.parts.queues.accountant.objects import ClusterObjectCache, QueueObjectPoller
+from pinfold.parts.queues.accountant.cluster_listing import list_cluster_objects
+from pinfold.parts.queues.accountant.object_loading import ClusterObjectCache, QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import QueueQueries
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions

@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.model.eviction import Eviction, SavedUnit
-from pinfold.parts.teams.evictions import EvictionsFile
+from pinfold.parts.teams.evictions_file import EvictionsFile
 from pinfold.parts.teams.rules.unit_graph import Unit, UnitGraph, Workload, hand_over, plan_start, plan_stop
 
 DB = "db.service"

@@ -18,7 +18,7 @@ from math import inf
 
 from pinfold.errors import AgentError
 from pinfold.parts.queues.accountant.lease import LeaseCandidate
-from pinfold.parts.queues.accountant.objects import QueueObjectPoller
+from pinfold.parts.queues.accountant.object_loading import QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import StandbyError
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.ledger_file import LedgerHandover

@@ -31,7 +31,7 @@ from pinfold.parts.queues.accountant.forwarding import LEDGER_PATH, REVIEW_PATH,
 from pinfold.parts.queues.accountant.grpc import QueueGRPCServer
 from pinfold.parts.queues.accountant.lease import LeaseCandidate
 from pinfold.parts.queues.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from pinfold.parts.queues.accountant.objects import ClusterObjectCache, QueueObjectPoller
+from pinfold.parts.queues.accountant.object_loading import ClusterObjectCache, QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import QueueQueries
 from pinfold.parts.queues.accountant.replica import Replica
 from pinfold.parts.queues.accountant.service import AccountantService, Clock, monotonic_unix_clock

@@ -13,7 +13,7 @@ from functools import cached_property
 from itertools import chain, combinations, islice
 from typing import NamedTuple
 
-from pinfold.explain.rules.details import asked_amounts
+from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.model.cpuset import CPUSet, NodeMask, node_mask
 from pinfold.model.pod import CPU, Pod
 from pinfold.model.state import State

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import count, islice
 
 from pinfold.errors import BadInputError
-from pinfold.explain.rules.sharing import find_sharing_reasons, main_sharing_reason
+from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Container, Pod, ResourceRequirements, add

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from pinfold.explain.rules.sharing import find_sharing_reasons, main_sharing_reason
+from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import MEMORY, ContainerKind, Pod
 from pinfold.model.state import ResizeState

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from pinfold.errors import BadInputError
-from pinfold.explain.rules.sharing import find_sharing_reasons, main_sharing_reason
+from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from pinfold.model.pod import QOSClass
 from pinfold.occupancy.annotations.status import AgentMode, PodPinning, PodState, decode_pod_status

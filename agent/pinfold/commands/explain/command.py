@@ -1,0 +1,382 @@
+"""`pinfold explain`: shows where a pod would be placed, or why it is rejected. `--lint` checks manifests for mistakes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import click
+
+from pinfold.commands.common.options import (
+    add_config_options,
+    add_namespace_option,
+    add_socket_option,
+    parse_config_overrides,
+)
+from pinfold.commands.common.pod_arguments import (
+    MAX_FILE_BYTES,
+    add_filename_option,
+    is_file_argument,
+    list_pin_names,
+    read_manifest_files,
+)
+from pinfold.commands.explain.interference import add_interference_findings
+from pinfold.commands.explain.offline_node import open_offline_node
+from pinfold.config.load import load
+from pinfold.config.schema import Config
+from pinfold.config.setup.managers import feature_gates, removes_pod_quotas
+from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
+from pinfold.errors import AgentError, BadInputError
+from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot
+from pinfold.model.pod import Pod
+from pinfold.model.queue import QUEUE_LABEL
+from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
+from pinfold.model.versions import FULL_PCPUS_ONLY
+from pinfold.pods.device_locality import locate_device
+from pinfold.pods.formats.manifest_findings import lint_manifest
+from pinfold.pods.formats.manifests import ManifestError
+from pinfold.pods.formats.pod_names import full_names
+from pinfold.pods.formats.workloads.pod_templates import (
+    DecodedTemplateFile,
+    NoPodError,
+    PodTemplate,
+    decode_templates,
+    describe_skipped_objects,
+)
+from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
+from pinfold.pods.lint.resources import LintFinding, LintSeverity
+from pinfold.policies.feature_gates import FeatureGates
+from pinfold.policies.go_text import parse_bool
+from pinfold.policies.pods.cpu_preferences import valid_preferences
+from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
+from pinfold.reconcile.preview import ResizeOutcome
+from pinfold.reconcile.queue_gate import is_queued
+from pinfold.support.display.table import Tone, toned
+from pinfold.support.output import add_output_option, join_paragraphs, print_line, print_result, terminal_width
+
+_OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
+
+
+@click.command()
+@click.argument("pods", nargs=-1, metavar="[POD]...")
+@add_namespace_option
+@add_filename_option
+@click.option(
+    "--lint", is_flag=True, help="Only check the manifests for mistakes. This does not require an agent or a node."
+)
+@click.option(
+    "--offline",
+    is_flag=True,
+    help="Do not contact the agent. Implied by --sysroot, --sample, --config, --set and --state.",
+)
+@click.option(
+    "--sysroot",
+    "root",
+    type=click.Path(path_type=Path),
+    help="Read the machine from a sysfs capture (directory or archive). A support bundle of `pinfold gather` also provides the "
+    "configuration, unless --config is set.",
+)
+@click.option(
+    "--sample",
+    is_flag=True,
+    help="Use a sample machine with 32 CPUs in two NUMA nodes, as `pinfold run --sample` does.",
+)
+@add_config_options
+@click.option(
+    "--state",
+    "state_path",
+    type=click.Path(path_type=Path),
+    help="State file with the existing allocations.  [default: an empty node]",
+)
+@add_output_option("wide")
+@add_socket_option
+def command(
+    pods: tuple[str, ...],
+    namespace: str | None,
+    files: tuple[Path, ...],
+    lint: bool,
+    offline: bool,
+    root: Path | None,
+    sample: bool,
+    config: Path | None,
+    flags: tuple[str, ...],
+    state_path: Path | None,
+    output: str,
+    socket: Path,
+) -> int:
+    """Show whether pods would be admitted, where they would be placed, or why they are rejected.
+
+    POD is a manifest file, a directory of manifests, - for standard input, or the name of a pod, pinned service or pinned
+    container on this node. Every pod template in a manifest is checked, also in a custom resource such as a RayCluster; objects
+    without pods are skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent
+    is needed. For a workload, the result says how many of its replicas fit.
+    Nothing is changed. On a terminal, the output has only the lacking resources and the pods that hold them.
+    -o wide shows everything.
+
+    For a pod on this node, the first line has its state: admitted, rejected, waiting, unplaced, degraded, or that of its resize.
+
+    The exit status is 1 if a pod, a workload's first replica or a resize in a file does not fit, or if a named pod is rejected.
+    It is 0 for a named pod that is waiting, unplaced or degraded, or whose resize waits; -o json has the `state`.
+    With --lint, it is 1 if a pod would be rejected on every node.
+    Otherwise, it is 2 if no pod can be checked, or if a workload that requests resources cannot be.
+
+    \b
+    Examples:
+      pinfold explain web.yaml
+      pinfold explain default/web
+      helm template ./chart | pinfold explain -
+      pinfold explain --lint web.yaml
+      pinfold explain --sample web.yaml
+      pinfold explain --sysroot node.tar.gz web.yaml
+    """
+    if not pods and not files:
+        raise click.UsageError("specify a pod or a manifest file, for example: `pinfold explain web.yaml`")
+    if lint:
+        return lint_files(dict(_read_manifest_arguments(pods, files)), _load_config_for_lint(config, flags), output)
+    if sample and root is not None:
+        raise click.UsageError("--sample and --sysroot cannot be used together")
+    reader = _ManifestReader()
+    if offline or sample or root is not None or config is not None or flags or state_path is not None:
+        manifests = dict(_read_manifest_arguments(pods, files))
+        with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as (
+            node,
+            directory,
+        ):
+            results = _explain_offline(reader, manifests, node, directory)
+    else:
+        subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
+        results = list(_explain_via_agent(reader, socket, subjects, namespace))
+    form = "text" if terminal_width(output) is None else "brief"
+    paragraphs = (_format_explanation(result, form) for result in results)
+    print_result(output, [result["json"] for result in results], join_paragraphs(paragraphs))
+    return reader.finish(is_rejected=not all(result["json"]["admitted"] for result in results))
+
+
+def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
+    """Return the lines of an explanation, and color the verdict, such as "admitted", at the end of the first line."""
+    first, *rest = replace_cores_with_cpus(result[form]).split("\n")
+    subject, qos, verdict = first.rpartition(f"  {result['json']['qos']}, ")
+    return [subject + qos + toned(verdict, _choose_tone(result["json"])), *rest]
+
+
+def _choose_tone(explanation: Mapping[str, Any]) -> Tone:
+    if explanation.get("state"):
+        return Tone.WARNING
+    if fit := explanation.get("capacity", {}).get("fit"):
+        return Tone.GOOD if fit == explanation["replicas"] else Tone.WARNING
+    if resize := explanation.get("resize"):
+        return Tone.GOOD if resize == ResizeOutcome.ACCEPTED else Tone.BAD
+    return Tone.GOOD if explanation["admitted"] else Tone.BAD
+
+
+def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
+    """Read all POD arguments and -f options as manifest files."""
+    return read_manifest_files([*map(Path, pods), *files])
+
+
+class _ManifestReader:
+    """Decodes manifests, and remembers the workloads that cannot be checked."""
+
+    def __init__(self) -> None:
+        self._unchecked: list[ManifestError] = []
+        self._is_incomplete = False
+
+    def decode(
+        self, files: Mapping[str, bytes], gates: FeatureGates | None = None, queue_label: str = QUEUE_LABEL
+    ) -> dict[str, DecodedTemplateFile]:
+        """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
+
+        Raises BadInputError if a file is invalid or none contains a pod.
+        """
+        found = {
+            name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=queue_label)
+            for name, data in files.items()
+        }
+        skipped = describe_skipped_objects([each for file in found.values() for each in file.skipped])
+        self._unchecked += [error for file in found.values() for error in file.errors]
+        self._is_incomplete |= any(file.has_unchecked_requests for file in found.values())
+        if files and not any(file.templates for file in found.values()):
+            if not self._unchecked:
+                raise NoPodError(", ".join(files), skipped)
+            self._is_incomplete = True
+        if skipped:
+            print_line(f"note: {skipped}", err=True)
+        return {name: each for name, each in found.items() if each.templates}
+
+    def finish(self, *, is_rejected: bool) -> int:
+        """Print the workloads that were not checked, after the results of the others. Return the exit status."""
+        for error in self._unchecked:
+            print_line(f"not checked: {error} ({error.hint})", err=True)
+        if is_rejected:
+            return 1
+        return BadInputError.exit_status if self._is_incomplete else 0
+
+
+def _explain_via_agent(
+    reader: _ManifestReader, socket: Path, files_and_pod_names: Sequence[Path | str], namespace: str | None
+) -> Iterator[Mapping[str, Any]]:
+    """Yield the agent's explanation for each manifest file and pod name, in argument order."""
+    client = ControlClient(socket)
+    files = {
+        each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
+    }
+    found = reader.decode({name: data for each in files.values() for name, data in each.items()})
+    pods = [template.desired.pod for each in found.values() for template in each.templates]
+    node = _fetch_snapshot(client, pods) if found else None
+    for subject in files_and_pod_names:
+        if isinstance(subject, Path):
+            for name in filter(found.__contains__, files[subject]):
+                yield from _explain_manifest_file(client, node, name, found[name])
+        else:
+            yield from (add_interference_findings(client, each) for each in _explain_pod(client, subject, namespace))
+
+
+def _explain_pod(client: ControlClient, name: str, namespace: str | None) -> Sequence[Mapping[str, Any]]:
+    """Return the agent's explanation of the pod, the pinned service or the pinned container with this name."""
+    errors = []
+    for each in chain([name if namespace is None else full_names(name, namespace)[0]], list_pin_names(name, namespace)):
+        try:
+            return list(client.call("explain", {"pod": each})["pods"])
+        except RemoteError as error:
+            if error.kind != "UnknownPodError":
+                raise
+            errors.append(error)
+    raise errors[0]
+
+
+def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:
+    """Return the agent's snapshot; None if only the agent can decide, because of a queue or a device."""
+    try:
+        answer = client.call("snapshot", {})
+    except AgentNotRunningError as error:
+        raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
+    if (label := answer["queueLabel"]) and any(is_queued(pod, label) for pod in pods):
+        return None
+    if any(valid_preferences(pod).device for pod in pods):
+        return None
+    return decode_snapshot(answer["snapshot"])
+
+
+def _explain_manifest_file(
+    client: ControlClient, node: AdmissionSnapshot | None, name: str, decoded_file: DecodedTemplateFile
+) -> Sequence[Mapping[str, Any]]:
+    """Explain each pod in a manifest file. That can take minutes, so this process does it if it has the agent's snapshot."""
+    if node is not None:
+        data, gates = decoded_file.text.encode(), node.managers.gates
+        found = decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=node.queue_label)
+        return _explain_templates(node, found.templates)
+    results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})["pods"]
+    if len(results) != len(decoded_file.templates):
+        raise AgentError(
+            f"{name}: the running agent is too old to check workloads", hint=f"restart the agent; {_OFFLINE_HINT}"
+        )
+    return results
+
+
+def _explain_offline(
+    reader: _ManifestReader, files: Mapping[str, bytes], node: AdmissionSnapshot, root: Path
+) -> list[Mapping[str, Any]]:
+    decoded = reader.decode(files, node.managers.gates, node.queue_label)
+    templates = (each for found in decoded.values() for each in found.templates)
+    return _explain_templates(node, [replace(each, desired=locate_device(each.desired, root)) for each in templates])
+
+
+def _explain_templates(node: AdmissionSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
+    return [each.encode_all_forms() for each in node.explain(templates)]
+
+
+def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
+    """Return the configuration given by --config and --set, or the defaults if neither is used.
+
+    This node's configuration is ignored, because the manifest may be meant for another node.
+    """
+    return load(path, parse_config_overrides(flags)).config if path is not None or flags else Config()
+
+
+def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
+    """Lint manifest files and print the findings. Return the exit status.
+
+    config: provides the feature gates and the topology scope. With the default configuration, both scopes are checked.
+    output: the output format.
+    """
+    gates = FeatureGates.of(feature_gates(config), kubelet_version=config.kubeletVersion)
+    scope: TopologyScope | None = None
+    if config != Config():  # without a topology policy the scope has no effect
+        aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
+        scope = TopologyScope(config.topologyManagerScope) if aligned else TopologyScope.CONTAINER
+    reader = _ManifestReader()
+    pods = [
+        (f"{Path(file)}:{each.desired.line}", each, _collect_lint_findings(each, gates, scope, config))
+        for file, found in reader.decode(files, gates, config.reports.queueLabel).items()
+        for each in found.templates
+    ]
+    print_result(
+        output,
+        [_encode_lint_result(*pod) for pod in pods],
+        join_paragraphs(_format_lint_result(*pod) for pod in pods),
+    )
+    bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
+    return reader.finish(is_rejected=bad)
+
+
+def _collect_lint_findings(
+    template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
+) -> tuple[LintFinding, ...]:
+    desired, prefix_paths = template.desired, template.prefix_finding_paths
+    findings = lint_manifest(
+        desired,
+        gates,
+        scope,
+        removes_pod_quota=removes_pod_quotas(config),
+        pins_memory=config.memoryManagerPolicy == "Static",
+        prefix_paths=prefix_paths,
+    )
+    about_devices = prefix_paths(_lint_device_preferences(desired.pod, gates, config))
+    advice = "to check the complete pod, pass one that the controller has created"
+    notes = [LintFinding("controller", LintSeverity.NOTE, template.path, text, advice) for text in template.assumptions]
+    return (*findings, *about_devices, *notes)
+
+
+def _lint_device_preferences(pod: Pod, gates: FeatureGates, config: Config) -> tuple[LintFinding, ...]:
+    if "topologyManagerPolicy" in config.model_fields_set and config.topologyManagerPolicy == TopologyPolicyName.NONE:
+        return ()
+    has_full_pcpus_only = False
+    with suppress(ValueError):  # `pinfold config check` reports an invalid value
+        has_full_pcpus_only = parse_bool(config.cpuManagerPolicyOptions.get(FULL_PCPUS_ONLY, "false"))
+    uncounted = find_uncounted_preferences(valid_preferences(pod), has_full_pcpus_only=has_full_pcpus_only)
+    return tuple(lint_device_preferences(pod, gates, uncounted))
+
+
+def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
+    name = f"{template.manifest.kind} {template.desired.pod.namespaced_name} {template.part}".rstrip()
+    problems = sum(finding.severity is not LintSeverity.NOTE for finding in findings)
+    yield f"{location}: {name}: {format_count(problems, 'problem') if problems else 'no problems'} found"
+    for finding in findings:
+        tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
+        severity, colon, text = str(finding).partition(":")
+        yield "  " + toned(severity, tone) + colon + text
+        yield f"    {finding.advice}"
+
+
+def _encode_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
+    return {
+        "place": location,
+        "kind": template.kind,
+        "path": template.path,
+        "replicas": template.replicas,
+        "pod": template.desired.pod.namespaced_name,
+        "findings": [
+            {
+                "rule": finding.rule,
+                "severity": str(finding.severity),
+                "path": finding.path,
+                "message": finding.message,
+                "advice": finding.advice,
+            }
+            for finding in findings
+        ],
+    }

@@ -1,0 +1,468 @@
+"""Admits or resizes a pod on a copy of the node, for `pinfold explain`. `pinfold.explain.display.explanation` presents
+the result."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Protocol
+
+from pinfold.explain.rules.advice import AdmissionTrials, advised
+from pinfold.explain.rules.derivation import Derivation, contain_search_errors, derive
+from pinfold.explain.rules.memory_groups import describe_running_split, describe_split
+from pinfold.explain.rules.pod_state import DEGRADED, RESIZE, PodState, find_pod_state
+from pinfold.explain.rules.queue_finding import QueueFinding, QueuePreview
+from pinfold.explain.rules.replicas import ReplicaFit, count_replicas
+from pinfold.explain.rules.resize_remedies import RemedyFinder
+from pinfold.explain.rules.sharing_reasons import describe_unpinned_memory, find_sharing_reasons
+from pinfold.model.cpuset import format_list, node_mask, union_of
+from pinfold.model.derived import without_key
+from pinfold.model.devices import NO_DEVICES, NodeDevices, PodDevices
+from pinfold.model.pod import Pod
+from pinfold.model.problems import describe_failure
+from pinfold.model.quantity import Quantity
+from pinfold.model.resource_claims import NO_CLAIMS, ClaimedDevice
+from pinfold.model.state import Grants, PodRecord, Resize, State
+from pinfold.model.token_resource import CPU_TOKENS
+from pinfold.pods.desired import DesiredPod
+from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
+from pinfold.pods.lint.resources import NEEDS_POD_SCOPE, LintFinding, lint_pod
+from pinfold.policies.admission.pod import INVALID_POD, admit_pod
+from pinfold.policies.allocation.result import AdmissionResult
+from pinfold.policies.eligibility import exclusive_requests
+from pinfold.policies.grants import remove
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from pinfold.policies.memorymanager.tables import charged_blocks
+from pinfold.policies.node_fit import NodeCapacity, PodAmounts
+from pinfold.policies.pods.cpu_preferences import valid_preferences, with_granted
+from pinfold.policies.pods.foreign_annotations import describe_ignored_annotations
+from pinfold.policies.pods.requests import SizingOptions, pod_requests
+from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.preferences import count_exclusive_cpus, with_whole_cores
+from pinfold.policies.resize.state import same_sizes
+from pinfold.policies.topologymanager.options import TopologyScope
+from pinfold.reconcile.beside_kubelet import reject_if_exclusive, unplaced
+from pinfold.reconcile.devices import devices_for_admission
+from pinfold.reconcile.edits import describe_misspelled_fields
+from pinfold.reconcile.handlers import ask
+from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
+from pinfold.reconcile.queue_gate import Answer
+from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.tokens.device_choice import (
+    NO_INVENTORY,
+    DeviceInventory,
+    list_device_requests,
+    predict_admission,
+)
+
+_UNLIMITED = Quantity.of(2**62)
+
+
+class LintNote(str):
+    """A note that is a lint finding. It begins with its severity, and so needs no label."""
+
+    __slots__ = ()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSnapshot:
+    """The state of the node against which a pod's admission is checked."""
+
+    managers: Managers
+    capacity: NodeCapacity
+    state: State
+    hugepages: FreeHugepages | None
+    is_paused: bool
+    devices: NodeDevices = NO_DEVICES
+    inventory: DeviceInventory = NO_INVENTORY
+    unchecked_devices: tuple[str, ...] = ()
+    queues: QueuePreview | None = None
+    rejected: Collection[Refused] = ()
+
+    @property
+    def handlers(self) -> Handlers:
+        return () if self.queues is None else self.queues.handlers
+
+
+class Template(Protocol):
+    """What a dry run needs to know about the workload that creates a pod."""
+
+    @property
+    def kind(self) -> str: ...
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def replicas(self) -> int | None: ...
+
+    @property
+    def idle(self) -> str: ...
+
+    def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class DryRun:
+    """What the node would decide for one pod, and why."""
+
+    verdict: AdmissionResult
+    derivation: Derivation
+    notes: Sequence[str]
+    queue: QueueFinding = field(default_factory=QueueFinding)
+    record: PodRecord | None = None  # the pod's new record; None keeps its current one
+    inventory: DeviceInventory | None = None  # the node's devices after the admission; None if they are unchanged
+    resize: ResizeOutcome | None = None  # if the manifest resizes a running pod
+    replicas: ReplicaFit | None = None  # if the workload has several
+    claimed: Sequence[ClaimedDevice] = ()  # the devices of an admitted pod's resource claims
+    state: PodState = field(default_factory=PodState)  # if the node has the pod already
+
+
+def try_pod(
+    node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = (), *, is_held: bool = False
+) -> DryRun:
+    """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation.
+
+    Otherwise it chooses from the node's free devices, and `node.inventory` is not used.
+
+    is_held: whether the agent keeps the pod's containers from starting.
+    """
+    pod = desired.pod
+    here = _find_running_pod(node.state, pod)
+    if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
+        return _review_admitted_pod(node, here, enforcement_notes, is_held=is_held)
+    return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices, node.state)), desired, here)
+
+
+def try_template(node: NodeSnapshot, desired: DesiredPod, template: Template) -> DryRun:
+    """Try the first pod of a workload, and count how many of its replicas fit."""
+    return _try_new_pod(_assume_unlimited_devices(node, desired.pod), desired, template=template)
+
+
+def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
+    """Try a Pod manifest. A manifest with the name of a running pod is treated as an update."""
+    here = _find_running_pod(node.state, desired.pod)
+    if here is None or not is_in_place_resize(here, desired):
+        return _try_new_pod(
+            _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
+        )
+    notes = format_lint_findings(desired.findings)
+    desired = ask(node.handlers, lambda handler: handler.amend(desired, here)) or desired
+    keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
+    keeps_queue = node.queues is None or node.queues.keeps_queue(here, desired)
+    if keeps_cpus and keeps_queue:
+        # The manifest has the allocated size, so it would end a pending resize.
+        state = find_pod_state(node.managers, node.state.grants, replace(here, resize=Resize()))
+        return replace(_review_admitted_pod(node, here, notes), state=state)
+    managers = node.managers
+    preview = preview_resize(
+        managers,
+        node.capacity,
+        node.state,
+        here,
+        desired.pod,
+        is_paused=node.is_paused,
+        handlers=node.handlers,
+        fingerprint=desired.fingerprint,
+        devices=node.devices,
+    )
+    accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
+    pod, grants = record.resize.desired or record.pod, preview.state.grants
+    change = "moves it to its new queue" if keeps_cpus else "is an in-place resize"
+    rule = f"a pod with this name is running, so the edit {change}"
+    verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
+    derivation = _analyze_admission(managers, None, node.state, pod, verdict, None, None, PodAmounts())
+    derivation = replace(
+        derivation,
+        admitted=accepted,
+        reason=preview.reason,
+        message=preview.message,
+        hint=preview.hint,
+        shared=find_sharing_reasons(record.pod, managers, (record, grants)) if accepted else {},
+    )
+    derivation = _with_remedies(replace(node, state=preview.state), derivation)
+    verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=derivation.hint)
+    queue = QueueFinding()
+    if node.queues is not None and not admitted_by_kubelet(here.source):
+        queue = node.queues.check_edit(node.state, here, desired)
+    notes += [*preview.notes, *queue.notes(), *_collect_pod_warnings(managers, pod)]
+    notes += _note_memory_group(describe_running_split(managers, preview.state, record, node.devices))
+    return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
+
+
+def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
+    return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
+
+
+def _assume_unlimited_devices(node: NodeSnapshot, pod: Pod) -> NodeSnapshot:
+    """Return a copy of the snapshot in which the pod's unknown extended resources have unlimited capacity.
+
+    These are the resources that the node does not report as allocatable. Only the kubelet can check them.
+    """
+    allocatable = node.capacity.allocatable
+    requests = pod_requests(pod, SizingOptions())
+    devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
+    capacity = replace(node.capacity, allocatable={**allocatable, **dict.fromkeys(devices, _UNLIMITED)})
+    known = {CPU_TOKENS, *node.inventory.allocatable}
+    return replace(node, capacity=capacity, unchecked_devices=tuple(name for name in devices if name not in known))
+
+
+def _try_new_pod(
+    node: NodeSnapshot,
+    desired: DesiredPod,
+    replaced_pod: PodRecord | None = None,
+    *,
+    template: Template | None = None,
+) -> DryRun:
+    """Try the admission of a new pod.
+
+    replaced_pod: the running pod that the new one replaces.
+    """
+    desired = ask(node.handlers, lambda handler: handler.amend(desired, replaced_pod)) or desired
+    managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
+    notes: list[str] = []
+    if replaced_pod is not None:
+        uid = replaced_pod.pod.uid
+        state = replace(state, grants=remove(managers, state.grants, uid), pods=without_key(state.pods, uid))
+        pod = replace(pod, uid=uid)
+        notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
+    if not pod.uid or template is not None:
+        pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
+    pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
+    amounts, inventory = PodAmounts(), node.inventory
+    is_workload = template is not None and template.kind != "Pod"
+    needs_kubelet = is_workload or bool(list_device_requests(pod, inventory))
+    if replaced_pod is not None:  # its devices become free
+        inventory = DeviceInventory.of(
+            replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)), state
+        )
+    admit = partial(
+        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not needs_kubelet
+    )
+    predicted = predict_admission(managers, state, pod, inventory, admit)
+    verdict, held_devices = predicted.verdict, predicted.devices
+    if not verdict.admitted and not predicted.is_rejected_by_kubelet:
+        search = partial(advised, managers, capacity, state, pod, verdict, held_devices, amounts, hugepages=hugepages)
+        verdict = contain_search_errors(verdict, search)
+    notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
+    if node.is_paused:
+        verdict = reject_if_exclusive(verdict, pod)
+    derivation = _analyze_admission(
+        managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
+    )
+    preferences = valid_preferences(pod)
+    names_numa_node = preferences.names_numa_node
+    if preferences and capacity.has_kubelet and not needs_kubelet:
+        directory = "the agent's manifest directory"
+        if names_numa_node:
+            notes.append(f"a pod can choose its NUMA node only in {directory}, and not through a kubelet")
+        elif not count_exclusive_cpus(managers, pod):
+            notes.append(f"this is the result in {directory}; through a kubelet, its preferences are ignored")
+    # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
+    if predicted.is_rejected_by_kubelet or (names_numa_node and needs_kubelet):
+        derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
+    if (
+        replaced_pod is not None
+        and not admitted_by_kubelet(replaced_pod.source)
+        and (mistakes := describe_misspelled_fields(desired))
+    ):
+        rule = "the running pod is not replaced if its new manifest has a misspelt field"
+        verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
+        derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+    queue = QueueFinding()
+    if node.queues is not None and verdict.reason != INVALID_POD:
+        queue = node.queues.check_new_pod(state, pod, has_room=verdict.admitted)
+    if (rejection := queue.rejection) is not None:
+        if not verdict.admitted:
+            notes.append(f"the node would also reject the pod: {verdict.reason}: {verdict.message}")
+        verdict = AdmissionResult(
+            False, node.state.grants, verdict.claims, rejection.reason, rejection.message, rejection.hint
+        )
+        derivation = _as_rejected(derivation, verdict, queue.rule)
+    if queue.wait.advice and not verdict.admitted:
+        verdict = replace(verdict, hint=queue.wait.advice)
+        derivation = replace(derivation, hint=queue.wait.advice, nearest=None)
+    notes += queue.notes()
+    notes += format_lint_findings(desired.findings)
+    notes += _collect_pod_warnings(managers, pod, template)
+    notes += _warn_about_memory_without_cpus(managers, verdict.grants, pod)
+    if verdict.admitted:
+        after = replace(state, grants=verdict.grants)
+        notes += _note_memory_group(describe_split(managers, after, PodRecord(pod), held_devices))
+    may_have_local_devices = node.unchecked_devices or (held_devices is not None and held_devices.containers)
+    if may_have_local_devices and verdict.admitted and not predicted.misaligned:  # otherwise it has the remedy already
+        notes += _warn_about_device_preferences(managers, pod, template)
+    if node.unchecked_devices:
+        notes.append(
+            f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
+            "and their NUMA nodes can change which CPUs the pod is allocated"
+        )
+    if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
+        notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
+    replicas = None
+    if (
+        template is not None
+        and (count := template.replicas or 0) > 1
+        and not template.idle
+        and queue.verdict.answer is not Answer.REJECTED
+    ):
+        replicas = count_replicas(managers, capacity, state, pod, count, inventory, hugepages, is_paused=node.is_paused)
+    # cannot clash with a Pod's name
+    named = pod if template is None else replace(pod, name=template.name)
+    record = PodRecord(named, fingerprint=desired.fingerprint)
+    return DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+
+
+def _warn_about_memory_without_cpus(managers: Managers, grants: Grants, pod: Pod) -> list[str]:
+    with_cpus = node_mask(managers.machine.topology.numa_masks)
+    nodes = union_of(block.nodes for block in charged_blocks(grants.memory, pod.uid) if not block.nodes & with_cpus)
+    if not nodes:
+        return []
+    warning = (
+        f"memory is pinned to NUMA node {format_list(nodes)}, which has no CPUs and may be slower, as CXL memory is: "
+        "request less memory, or reserve all of that node in reservedMemory"
+    )
+    return [warning]
+
+
+def _note_memory_group(split: str) -> list[str]:
+    return [f"split in a memory group: {split}"] if split else []
+
+
+def _warn_about_device_preferences(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
+    uncounted = find_uncounted_preferences(valid_preferences(pod), managers)
+    findings = list(lint_device_preferences(pod, managers.gates, uncounted))
+    return [*format_lint_findings(findings if template is None else template.prefix_finding_paths(findings))]
+
+
+def _as_rejected(derivation: Derivation, verdict: AdmissionResult, rule: str) -> Derivation:
+    """Return the derivation of a pod that is rejected whatever room the node has."""
+    rejected = replace(
+        derivation, admitted=False, reason=verdict.reason, message=verdict.message, hint=verdict.hint, rule=rule
+    )
+    return replace(rejected, merges=(), nearest=None, pods_in_the_way=(), all_in_the_way=())
+
+
+def format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
+    return [LintNote(f"{each}: {each.advice}") for each in findings]
+
+
+def _review_admitted_pod(
+    snapshot: NodeSnapshot, record: PodRecord, enforcement_notes: Iterable[str], *, is_held: bool = False
+) -> DryRun:
+    """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
+    managers = snapshot.managers
+    state = snapshot.state
+    devices = snapshot.devices
+    pod, mark = record.pod, record.unplaced
+    rule = "already admitted; its allocation is " + ("degraded" if record.degraded else "unchanged")
+    if managers.cpu is None:
+        rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
+    verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
+    why = verdict
+    node = None if admitted_by_kubelet(record.source) else snapshot.capacity
+    own = devices_for_admission(pod, devices)
+    if mark is not None:
+        why = admit_pod(managers, node, state, pod, devices=own)
+        if why.reason == mark.reason:
+            mark = unplaced(contain_search_errors(why, partial(advised, managers, node, state, pod, why, own)))
+    derivation = _analyze_admission(managers, node, state, pod, why, None, own, PodAmounts())
+    derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
+    if mark is not None:
+        verdict = replace(verdict, reason=mark.reason, message=mark.message)
+        derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
+    derivation = _with_remedies(snapshot, derivation)
+    pod_state = find_pod_state(managers, state.grants, record, is_held=is_held)
+    notes = [each.note for each in pod_state.conditions if each.kind == DEGRADED]
+    notes += enforcement_notes
+    notes += [each.note for each in pod_state.conditions if each.kind == RESIZE]
+    notes += _collect_pod_warnings(managers, pod)
+    if advice := describe_unpinned_memory(managers, record, state.grants):
+        notes.append(f"memory not pinned: {advice}")
+    notes += _warn_about_memory_without_cpus(managers, state.grants, pod)
+    notes += _note_memory_group(describe_running_split(managers, state, record, devices))
+    return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices, state=pod_state)
+
+
+def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
+    """Add what would end the pod's resize, if it waits."""
+    return contain_search_errors(derivation, partial(_search_for_remedies, node, derivation))
+
+
+def _search_for_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
+    finder = RemedyFinder(
+        node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused, rejected=node.rejected
+    )
+    remedies = finder.find(derivation.pod.uid)
+    if not remedies.hint:
+        return derivation
+    return replace(derivation, hint=remedies.hint, pods_in_the_way=remedies.pods_in_the_way)
+
+
+def _analyze_admission(
+    managers: Managers,
+    capacity: NodeCapacity | None,
+    state: State,
+    pod: Pod,
+    admission_result: AdmissionResult,
+    hugepages: FreeHugepages | None,
+    devices: PodDevices | None,
+    amounts: PodAmounts,
+    *,
+    is_paused: bool = False,
+) -> Derivation:
+    owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
+    trials = AdmissionTrials(managers, capacity, state, pod, hugepages, devices, amounts)
+
+    def try_admission(grants: Grants, candidate_pod: Pod) -> AdmissionResult:
+        found = trials.admit(grants, candidate_pod)
+        return reject_if_exclusive(found, pod) if is_paused else found
+
+    return derive(
+        managers,
+        state.grants,
+        pod,
+        admission_result,
+        owners,
+        try_admission,
+        state.pods.values(),
+        hugepages,
+        is_paused=is_paused,
+    )
+
+
+def _collect_pod_warnings(managers: Managers, pod: Pod, template: Template | None = None) -> list[str]:
+    try:
+        return _lint_for_node(managers, pod, template)
+    except Exception as error:  # noqa: BLE001 - `pinfold pin` needs the verdict
+        return [describe_failure("the manifest is not checked", error)]
+
+
+def _lint_for_node(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
+    asked = exclusive_requests(pod, managers.gates)
+    pins_memory = managers.memory is not None
+    # the pod's limit is checked later, by the allocation instead of the spec
+    linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False, pins_memory=pins_memory)
+    findings = [finding for finding in linted if finding.rule != NEEDS_POD_SCOPE]
+    notes: list[str] = [
+        # the other findings are followed by a rejection's hint, or by the fix for a missing exclusive CPU
+        LintNote(f"{each}: {each.advice}" if each.rule in ("too-few-bytes", "too-many-cpus") else each)
+        for each in (findings if template is None else template.prefix_finding_paths(findings))
+    ]
+    notes += describe_ignored_annotations(pod)
+    if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
+        notes.append(
+            "containers are allocated individually: topologyManagerScope `pod` has no effect when topologyManagerPolicy is `none`"
+        )
+    manager = with_whole_cores(managers, valid_preferences(pod)).cpu
+    if manager is not None and managers.effective_scope is TopologyScope.POD:
+        loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and not manager.allows(cpus)]
+        if loose:
+            notes.append(
+                f"{', '.join(loose)} shares a core with the rest of the pod: "
+                "full-pcpus-only applies to the whole pod, not to each container"
+            )
+    return notes

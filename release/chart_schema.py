@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from pinfold.config.resolve.ignored import HUGEPAGES_PATTERN, MEMORY_TYPES, POLICY_OPTIONS, RESERVATIONS, MapKeys
 from pinfold.config.schema import POLICIES, SOCKET_MODE_PATTERN, Config
-from pinfold.config.setup.ignored import HUGEPAGES_PATTERN, MEMORY_TYPES, POLICY_OPTIONS, RESERVATIONS, MapKeys
 from pinfold.model.versions import NEWER_OPTIONS, NEWEST_MINOR, OLDEST_MINOR
 from pinfold.policies.feature_gates import known_gates, similar_gates_pattern
 from pinfold.policies.topologymanager.options import TopologyScope

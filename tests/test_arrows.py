@@ -36,10 +36,10 @@ PURE_PATHS = (
 
 # The features in daemon/, and the only other modules there that may import them. The loop uses their hooks.
 FEATURES = {
-    "daemon/enforce/memory_holds.py": (),
-    "daemon/enforce/sandboxes.py": ("daemon/gate/specs.py",),
+    "daemon/enforce/memory_holder.py": (),
+    "daemon/enforce/sandbox_updater.py": ("daemon/gate/specs.py",),
     "daemon/evictions/unplaced_pods.py": (),
-    "daemon/observe/resource_claims.py": (),
+    "daemon/observe/claim_watch.py": (),
     "daemon/pins/host_workloads.py": ("daemon/requests/changes.py",),
 }
 

@@ -21,7 +21,7 @@ from pinfold.daemon.decide.state import Snapshot
 from pinfold.enforcement.cgroups.enforcer import CgroupSnapshot
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
 from pinfold.enforcement.cgroups.v2 import CgroupV2
-from pinfold.enforcement.narrowing import Narrowing, NarrowingPass
+from pinfold.enforcement.passes.narrowing import Narrowing, NarrowingPass
 from pinfold.enforcement.target import EnforcementTarget, compute_cgroup_intents
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup
 from pinfold.model.cgroup_settings import Observed

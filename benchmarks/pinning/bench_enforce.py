@@ -22,7 +22,7 @@ from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.errors import CgroupBusyError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.rules.intents import CgroupOptions, Intents, intent
-from pinfold.enforcement.rules.pins import pins, pins_of
+from pinfold.enforcement.rules.write_plan import pins, pins_of
 from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet

@@ -33,17 +33,17 @@ from benchmarks.soak.result import Part
 from benchmarks.soak.trend import HOUR, Trend, trend
 from pinfold.checkpoints.kubelet_copies import KubeletFiles
 from pinfold.checkpoints.store import StateStore
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.decide.state import LoopOptions, NodeRules, StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import ChangedInput, Inbox
 from pinfold.daemon.initial_state import load_saved_state
 from pinfold.daemon.loop import Daemon
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.observer import PodSources
 from pinfold.daemon.publish.decision_log import DecisionLog
 from pinfold.daemon.publish.event_writer import EventWriter
 from pinfold.daemon.publish.publisher import Publisher
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod

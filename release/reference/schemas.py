@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from pinfold.model.status_keys import AgentEntry, Status
 from pinfold.occupancy.formats.report import encode_occupancy
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from release.reference import samples
 from release.reference.config_schema import config_schema
 from release.reference.markdown import fold_repeated_keys, table

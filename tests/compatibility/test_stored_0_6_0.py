@@ -9,7 +9,7 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats import state as state_file
-from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.enforcement.records.late_start_record import LateStartsFile
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.eviction import SavedUnit
 from pinfold.model.state import Obligation

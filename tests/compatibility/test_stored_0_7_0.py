@@ -9,7 +9,7 @@ from dataclasses import asdict
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats import state as state_file
 from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS, DropIns
-from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.enforcement.records.late_start_record import LateStartsFile
 from pinfold.enforcement.rules.systemd_units import assignments_of
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cgroup_settings import Settings

@@ -12,7 +12,7 @@ import pytest
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats import state as state_file
 from pinfold.checkpoints.mode import Mode, ModeFile
-from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.enforcement.records.late_start_record import LateStartsFile
 from pinfold.isolation.host_record import HostRecordFile
 from pinfold.isolation.rules.cpus import IsolationTarget, OriginalHostAffinities, SavedAffinity
 from pinfold.model.cgroup_names import ContainerCgroup

@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from pinfold.commands.common.options import parse_config_overrides
 from pinfold.commands.config.command import command
 from pinfold.config.load import ConfigError, LoadedConfig, load
+from pinfold.config.resolve.managers import compute_reserved_resources
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import compute_reserved_resources
 from pinfold.config.yaml_file import MAX_VALUES, read_yaml
 from pinfold.model.quantity import Quantity
 from tests.harness.nodes import GIB, machine

@@ -6,11 +6,11 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import Inbox
 from pinfold.daemon.loop import Daemon
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.observer import PodSources
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.daemon.publish.publisher import Publisher

@@ -13,7 +13,7 @@ from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.files import TimeLimitedCgroupFiles
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
-from pinfold.enforcement.cgroups.recording import RecordingCgroupFiles
+from pinfold.enforcement.cgroups.read_cache import RecordingCgroupFiles
 from pinfold.model.cgroup_names import Driver, KubepodsCgroup
 from pinfold.model.cgroup_settings import Settings, quota_of
 from pinfold.model.cpuset import CPUSet

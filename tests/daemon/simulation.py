@@ -27,16 +27,16 @@ from pinfold.checkpoints.formats.state import decode
 from pinfold.checkpoints.mode import ModeFile
 from pinfold.checkpoints.store import NAME, StateStore
 from pinfold.config.load import load
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.decide.rules import ConfiguredRules
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from pinfold.daemon.initial_state import load_saved_state
 from pinfold.daemon.loop import Daemon
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.observer import PodSources
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.daemon.publish.publisher import Publisher
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
 from pinfold.daemon.requests.queries import QUERIES
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.tasks import TaskFinder

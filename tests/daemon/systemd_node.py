@@ -13,7 +13,7 @@ from pinfold.enforcement.cgroups.files import TimeLimitedCgroupFiles
 from pinfold.enforcement.cgroups.hierarchy import write_cpus_in_batch
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.enforcement.inheritance import Inheritance
+from pinfold.enforcement.passes.inheriting_cgroups import Inheritance
 from pinfold.model.pod import QOSClass
 from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.scripted_node import Node, iterate

@@ -14,7 +14,7 @@ from pinfold.daemon.enforce.host_isolation import HostIsolation
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.pins import confined_units
 from pinfold.daemon.pins.confined_units import ConfinedUnits
-from pinfold.daemon.publish.startup_taint import StartupTaint
+from pinfold.daemon.publish.taint_readiness import StartupTaint
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
 from pinfold.model.problems import Problem

@@ -10,14 +10,14 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.config.schema import Config
-from pinfold.daemon.enforce.memory_holds import MemoryHolder
-from pinfold.daemon.enforce.sandboxes import SandboxUpdater
+from pinfold.daemon.enforce.memory_holder import MemoryHolder
+from pinfold.daemon.enforce.sandbox_updater import SandboxUpdater
 from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler
 from pinfold.daemon.features import Feature
-from pinfold.daemon.observe.resource_claims import ClaimWatch
+from pinfold.daemon.observe.claim_watch import ClaimWatch
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.enforcement.cgroups.errors import CgroupError
-from pinfold.enforcement.hold_record import MemoryHoldsFile
+from pinfold.enforcement.records.hold_record import MemoryHoldsFile
 from pinfold.model.resource_claims import ClaimReference
 from pinfold.parts.teams.accountant_connection import QueueAccess
 from pinfold.parts.teams.reclaim import HostReclaim
@@ -37,7 +37,7 @@ READ_QUEUES = "pinfold.parts.queues.accountant.service.AccountantService.host_qu
 INNER_FUNCTIONS = [
     READ_QUEUES,
     "pinfold.daemon.pins.host_workloads.PinWatch.update",
-    "pinfold.daemon.observe.resource_claims.ClaimWatch.update",
+    "pinfold.daemon.observe.claim_watch.ClaimWatch.update",
     "pinfold.parts.teams.review.QueueReview.update",
     "pinfold.parts.teams.accountant_connection.update_messages",
     "pinfold.parts.teams.reclaim.decide_evictions",

@@ -12,7 +12,6 @@ import pytest
 
 from pinfold.checkpoints.store import StateWriteError
 from pinfold.daemon.decide.state import LoopOptions
-from pinfold.daemon.enforce.backends import build_no_op_enforcement
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import ChangedInput, Inbox
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
@@ -26,6 +25,7 @@ from pinfold.model.pod import Pod, QOSClass
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.manifests import ManifestDirectory, ManifestListing
 from pinfold.pods.sources.source import SourceView
+from pinfold.startup.backends import build_no_op_enforcement
 from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2

@@ -2,8 +2,8 @@
 
 import threading
 
-from pinfold.daemon.enforce.backends import build_no_op_enforcement
 from pinfold.daemon.inbox import ChangedInput
+from pinfold.startup.backends import build_no_op_enforcement
 from pinfold.support.process.worker import Worker
 from tests.daemon.loops import HungSource, looping
 from tests.harness.faults import crash_once

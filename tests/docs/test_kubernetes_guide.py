@@ -12,7 +12,7 @@ from pinfold.commands.doctor import run_checks
 from pinfold.config.load import load
 from pinfold.daemon.control.client import CONTROL_SOCKET
 from pinfold.model.cpuset import CPUSet
-from tests.config.setup.kubelet.following import Node
+from tests.config.resolve.kubelet.following import Node
 from tests.docs.local_guides import Terminal
 from tests.docs.pages import ROOT
 from tests.e2e.guide import SECTIONS, read_kubelet_reservations

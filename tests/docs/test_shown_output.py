@@ -12,7 +12,7 @@ from pinfold.enforcement.rules.interference import InterferenceMeasures, Interfe
 from pinfold.model.cpuset import CPUSet
 from pinfold.reconcile.late_starts import describe_unpinned_start
 from pinfold.status.display.interference import render_finding
-from pinfold.status.display.page.parts import PAGE_MARKS
+from pinfold.status.display.page.elements import PAGE_MARKS
 from pinfold.status.formats.interference import encode_measurement
 from tests.docs.pages import ROOT, fenced, literals
 from tests.harness.agents import TWO_SOCKETS, pod_text

@@ -12,16 +12,16 @@ from pathlib import Path
 
 from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
-from pinfold.daemon.enforce.starts import StartRequest
 from pinfold.daemon.gate.plugin import StartGate
 from pinfold.daemon.gate.specs import GateOptions
+from pinfold.daemon.gate.starts import StartRequest
 from pinfold.daemon.gate.waits import LoopAccess
 from pinfold.daemon.inbox import Inbox
 from pinfold.daemon.observe.observer import PodSources
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
-from pinfold.enforcement.progress import Progress
+from pinfold.enforcement.passes.progress import Progress
 from pinfold.enforcement.target import EnforcementTarget
 from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.pod import QOSClass

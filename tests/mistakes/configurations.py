@@ -7,8 +7,8 @@ from pathlib import Path
 
 from pinfold.commands.config.command import check
 from pinfold.config.load import load
-from pinfold.config.setup.ineffective import find_path_mistakes
-from pinfold.config.setup.sources import build_connection_settings
+from pinfold.config.resolve.ineffective import find_path_mistakes
+from pinfold.config.resolve.sources import build_connection_settings
 from pinfold.errors import AgentError
 from tests.harness.agents import TWO_SOCKETS
 from tests.mistakes.verdicts import Outcome, run

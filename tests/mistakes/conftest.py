@@ -16,7 +16,7 @@ def no_host(tmp_path, monkeypatch, unpacked_sample):
     monkeypatch.chdir(tmp_path)
     for module in (load, misplaced):
         monkeypatch.setattr(module, "DEFAULT_PATH", tmp_path / "etc/config.yaml")
-    monkeypatch.setattr("pinfold.config.setup.kubelet.settings.fetch_kubelet_configz", lambda config: b"")
+    monkeypatch.setattr("pinfold.config.resolve.kubelet.settings.fetch_kubelet_configz", lambda config: b"")
     for name in ("CONTROL_SOCKET", "PODRESOURCES_SOCKET"):
         monkeypatch.setattr(agent_discovery, name, tmp_path / "missing.sock")
     for name in [name for name in os.environ if name.startswith(("PINFOLD_", "KUBE"))]:

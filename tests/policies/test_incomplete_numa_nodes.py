@@ -25,7 +25,7 @@ from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.adoption import EffectiveCpuset, RunningPod, adopt
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.machine import Machine
 from pinfold.topology.sysfs.reader import read_topology

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.config.load import ConfigError, load
-from pinfold.config.setup.managers import feature_gates, manager_config, node_capacity
+from pinfold.config.resolve.managers import feature_gates, manager_config, node_capacity
 from pinfold.model.cpuset import CPUSet
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.policies.cpumanager.assignment import take_cpus

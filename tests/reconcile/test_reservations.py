@@ -14,7 +14,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.room import effective_reservations
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sized
 from tests.harness.states import EPOCH

@@ -13,7 +13,7 @@ from pinfold.commands.doctor import command as doctor
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.kubelet.merged import KubeletConfig
 from pinfold.config.load import load
-from pinfold.config.setup.kubelet.settings import apply_kubelet_defaults
+from pinfold.config.resolve.kubelet.settings import apply_kubelet_defaults
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.startup import config_watch

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from pinfold.config.schema import Config
-from pinfold.daemon.enforce.backends import build_backend
+from pinfold.startup.backends import build_backend
 from tests.enforcement.cgroups.scripted_manager import ScriptedManager
 from tests.harness.agents import TWO_SOCKETS, Agent, launched, running
 from tests.harness.cgroup_v1 import cgroup_v1

@@ -17,8 +17,8 @@ from pinfold.commands.common.options import add_config_options, parse_config_ove
 from pinfold.commands.common.undo import explain_failure
 from pinfold.commands.release import format_release_changes
 from pinfold.config.load import load
+from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config, DevicePluginSection
-from pinfold.config.setup.sources import node_name, resolve_apiserver_connection
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.state import EMPTY_STATE
 from pinfold.model.text.plurals import format_count

@@ -20,22 +20,22 @@ from pinfold.commands.common.agent_discovery import find_config
 from pinfold.commands.common.options import add_config_options, parse_config_overrides
 from pinfold.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from pinfold.config.load import LoadedConfig, load
-from pinfold.config.schema import Config, EnforcementSection
-from pinfold.config.setup.kubelet.policy import detect_kubelet_policy
-from pinfold.config.setup.kubelet.reservation import advise_reservation, check_kubelet_reservation
-from pinfold.config.setup.kubelet.settings import (
+from pinfold.config.resolve.cgroups import parse_parent_cgroup_path, probe_systemd
+from pinfold.config.resolve.kubelet.policy import detect_kubelet_policy
+from pinfold.config.resolve.kubelet.reservation import advise_reservation, check_kubelet_reservation
+from pinfold.config.resolve.kubelet.settings import (
     discover_kubelet,
     inherits_kubelet_settings,
     kubelet_warnings,
     with_kubelet_defaults,
 )
-from pinfold.config.setup.managers import manager_config
-from pinfold.config.setup.servers import configured_sockets
-from pinfold.config.setup.sources import probe_sources
-from pinfold.config.setup.whole_cores import find_unreserved_siblings
+from pinfold.config.resolve.managers import manager_config
+from pinfold.config.resolve.servers import configured_sockets
+from pinfold.config.resolve.sources import probe_sources
+from pinfold.config.resolve.whole_cores import find_unreserved_siblings
+from pinfold.config.schema import Config, EnforcementSection
 from pinfold.daemon.decide.rules import read_machine
-from pinfold.daemon.enforce.backends import parse_parent_cgroup_path, probe_systemd
-from pinfold.daemon.enforce.sandboxes import list_sandboxed_containers
+from pinfold.daemon.enforce.sandbox_updater import list_sandboxed_containers
 from pinfold.daemon.pins.confined_units import read_confined_units
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.cgroups import realtime

@@ -27,8 +27,8 @@ from pinfold.checkpoints.store import NAME
 from pinfold.commands.common.agent_discovery import find_config
 from pinfold.commands.common.options import add_config_options, add_socket_option, parse_config_overrides
 from pinfold.config.load import load
+from pinfold.config.resolve.kubelet.version import apply_node_version, read_saved_version
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.version import apply_node_version, read_saved_version
 from pinfold.daemon.control.client import ControlClient
 from pinfold.daemon.publish.decision_log import CURRENT, PREVIOUS
 from pinfold.errors import AgentError

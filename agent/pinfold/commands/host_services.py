@@ -12,11 +12,11 @@ import click
 from pinfold.commands.common.options import add_config_options, parse_config_overrides
 from pinfold.commands.common.undo import undo_on_failure
 from pinfold.config.load import ConfigError, load
+from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
+from pinfold.config.resolve.kubelet.settings import kubelet_cgroup_root
+from pinfold.config.resolve.managers import manager_config
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.settings import kubelet_cgroup_root
-from pinfold.config.setup.managers import manager_config
 from pinfold.daemon.control.client import ControlClient
-from pinfold.daemon.enforce.backends import parse_parent_cgroup_path
 from pinfold.daemon.pins.confined_units import read_confined_units
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.errors import BadInputError

@@ -99,7 +99,7 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     from pinfold.checkpoints.mode import Mode, ModeFile
     from pinfold.checkpoints.store import StateStore
     from pinfold.config.load import load
-    from pinfold.daemon.leaving import withdraw_pod_annotations
+    from pinfold.daemon.release_cleanup import withdraw_pod_annotations
     from pinfold.tools.installation.unpin import unpin_node
 
     values = load(find_config(config), parse_config_overrides(flags)).config

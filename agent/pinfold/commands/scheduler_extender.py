@@ -12,8 +12,8 @@ from pathlib import Path
 
 import click
 
+from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import resolve_apiserver_connection
 from pinfold.parts.scheduler.api import extender_routes
 from pinfold.parts.scheduler.cluster import LiveCluster
 from pinfold.parts.scheduler.metrics import ExtenderMetrics

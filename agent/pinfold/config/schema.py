@@ -3,7 +3,7 @@
 `release.reference` generates docs/reference/configuration.md and the JSON Schema from the field docstrings; the agent
 never reads them. A section field without a docstring uses the docstring of its class.
 
-`pinfold.config.load` reads the files, and `pinfold.config.setup.managers` applies the values to a machine.
+`pinfold.config.load` reads the files, and `pinfold.config.resolve.managers` applies the values to a machine.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import TypeVar, TypeVarTuple
 
 from pinfold.checkpoints.store import StateWriteError
 from pinfold.daemon.decide.state import Snapshot
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.problems import Problem, describe_failure

@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from pinfold.daemon.control.server import PATIENT_CALLER, Caller
-from pinfold.daemon.enforce.starts import StartRequest
+from pinfold.daemon.gate.starts import StartRequest
 from pinfold.errors import AgentError
 
 _POLL_SECONDS = 0.25

@@ -18,16 +18,17 @@ from functools import partial
 from typing import Any
 
 from pinfold.checkpoints.store import StateWriteError
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.control.client import FINISHED
 from pinfold.daemon.control.server import PATIENT_CALLER, Caller
 from pinfold.daemon.decide.desired import DesiredSettings
 from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
-from pinfold.daemon.enforce.starts import StartRequest, has_allocation_decision, is_placed
 from pinfold.daemon.features import Feature, Features
+from pinfold.daemon.gate.starts import StartRequest, has_allocation_decision, is_placed
 from pinfold.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from pinfold.daemon.initial_state import read_running_container_cpusets
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
+from pinfold.daemon.node_status import NodeStatus
 from pinfold.daemon.observe.devices import DeviceWatch
 from pinfold.daemon.observe.interference import InterferenceMeter
 from pinfold.daemon.observe.memory import MemoryWatch
@@ -38,7 +39,6 @@ from pinfold.daemon.publish.events import EventRecorder
 from pinfold.daemon.publish.publisher import KubeletCheckpointWriter
 from pinfold.daemon.requests.changes import ControlMethods, RejectedPodError
 from pinfold.daemon.requests.queries import QUERIES, ControlQueries
-from pinfold.daemon.status import NodeStatus
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.errors import AgentError

@@ -17,8 +17,8 @@ from pinfold.enforcement.cgroups.errors import CgroupError, CpusetLockedError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups, find_container_cgroups
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.enforcement.narrowing import NarrowingPass
-from pinfold.enforcement.progress import Applied
+from pinfold.enforcement.passes.narrowing import NarrowingPass
+from pinfold.enforcement.passes.progress import Applied
 from pinfold.enforcement.rules.intents import AddedCPUs
 from pinfold.enforcement.target import EnforcementTarget, compute_cgroup_intents
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup

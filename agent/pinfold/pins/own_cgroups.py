@@ -12,7 +12,7 @@ from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.pin_slices import WorkloadSlices
 from pinfold.enforcement.processes import Process
 from pinfold.enforcement.rules.intents import Intents
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.enforcement.target import EnforcementTarget
 from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup

@@ -16,7 +16,14 @@ from pinfold.enforcement.cgroups.limits import describe_unit_remedy, read_unit_l
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError
 from pinfold.enforcement.cgroups.usage import read_resident_memory
 from pinfold.enforcement.cgroups.v2 import subtract_cache
-from pinfold.enforcement.rules.limits import MEMORY_HIGH, MEMORY_LIMIT, MEMORY_MAX, Size, format_limits, lower_limits
+from pinfold.enforcement.rules.pin_limits import (
+    MEMORY_HIGH,
+    MEMORY_LIMIT,
+    MEMORY_MAX,
+    Size,
+    format_limits,
+    lower_limits,
+)
 from pinfold.enforcement.rules.systemd_units import NO_SETS, properties_of
 from pinfold.errors import BadInputError
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings

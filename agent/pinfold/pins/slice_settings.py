@@ -12,7 +12,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from pathlib import Path
 
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, UnknownPropertyError
-from pinfold.enforcement.rules.limits import CPU_QUOTA, Size
+from pinfold.enforcement.rules.pin_limits import CPU_QUOTA, Size
 from pinfold.errors import AgentError
 from pinfold.pins.formats.unit_files import decode_lines, expand_specifiers, unit_cgroup
 from pinfold.pins.rules.slice_settings import Line, Move, Unit, family_of, matters, select_effective_lines

@@ -26,7 +26,7 @@ from pinfold.model.cpuset import MAX_NODES, NodeMask
 from pinfold.model.device_counts import CountedDevices
 from pinfold.model.devices import DeviceNodes
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.podresources.changes import DecodedMessages, fingerprint_allocatable, fingerprint_pod, split_pods
+from pinfold.podresources.upstream_changes import DecodedMessages, fingerprint_allocatable, fingerprint_pod, split_pods
 from pinfold.podresources.values import Passed, PassedDevices
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.proto import podresources_v1alpha1_pb2 as v1alpha1

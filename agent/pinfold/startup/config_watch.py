@@ -17,8 +17,8 @@ from pinfold.config.compare import find_differing_keys
 from pinfold.config.files import find_config_files
 from pinfold.config.kubelet.keys import KUBELET_KEYS
 from pinfold.config.load import DEFAULT_PATH, LoadedConfig, load
+from pinfold.config.resolve.ignored import find_ignored_settings
 from pinfold.config.schema import Config
-from pinfold.config.setup.ignored import find_ignored_settings
 from pinfold.daemon.decide.rules import ConfiguredRules, is_reloadable
 from pinfold.errors import AgentError
 from pinfold.model.problems import Problem, ProblemKind

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from pinfold.config.kubelet.locate import POD_RESOURCES_SOCKET, SETTINGS_HINT, Kubelet
 from pinfold.config.kubelet.units import path_exists
+from pinfold.config.resolve.kubelet.advice import advise_kubelet_change
 from pinfold.config.schema import POLICIES, Config
-from pinfold.config.setup.kubelet.advice import advise_kubelet_change
 from pinfold.errors import AgentError
 from pinfold.model.devices import DeviceNodes
 from pinfold.model.token_resource import CPU_TOKENS

@@ -1,7 +1,7 @@
 """Detects other programs that pin this node's containers, and would conflict with pinfold.
 
 It also detects KAI-Scheduler's placement exporter. The kubelet's own managers are handled in
-`pinfold.config.setup.kubelet.policy`.
+`pinfold.config.resolve.kubelet.policy`.
 """
 
 from __future__ import annotations

@@ -14,24 +14,24 @@ from pinfold.checkpoints.files import is_locked
 from pinfold.checkpoints.store import check_directory
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.load import ConfigError, LoadedConfig
-from pinfold.config.schema import Config
-from pinfold.config.setup.ineffective import find_ineffective_settings
-from pinfold.config.setup.kubelet.settings import discover_kubelet
-from pinfold.config.setup.managers import find_ignored_policy_options
-from pinfold.config.setup.servers import (
+from pinfold.config.resolve.ineffective import find_ineffective_settings
+from pinfold.config.resolve.kubelet.settings import discover_kubelet
+from pinfold.config.resolve.managers import find_ignored_policy_options
+from pinfold.config.resolve.servers import (
     QUEUE_LISTENERS,
     build_http_tls,
     check_distinct_ports,
     configured_sockets,
 )
-from pinfold.config.setup.sources import build_pod_sources as pod_sources
-from pinfold.config.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
-from pinfold.daemon.enforce.backends import Backend, build_backend
+from pinfold.config.resolve.sources import build_pod_sources as pod_sources
+from pinfold.config.resolve.sources import resolve_accountant_connection, resolve_apiserver_connection
+from pinfold.config.schema import Config
 from pinfold.errors import AgentError
 from pinfold.isolation.settings import check_service_isolation_support
 from pinfold.model.problems import Problem
 from pinfold.model.versions import ALIGN_BY_SOCKET, NEWEST_RULES_MINOR, is_version_at_least
 from pinfold.policies.feature_gates import known_gates, similar_gates_pattern
+from pinfold.startup.backends import Backend, build_backend
 from pinfold.startup.foreign_state import require_own_state
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.ports import HTTPAddressError, PortInUseError, bind_socket

@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from pinfold.config.resolve.sources import node_name, resolve_accountant_connection, resolve_apiserver_connection
 from pinfold.config.schema import Config, KubernetesReportsSection
-from pinfold.config.setup.sources import node_name, resolve_accountant_connection, resolve_apiserver_connection
-from pinfold.daemon.publish.report import (
+from pinfold.daemon.publish.reporter import (
     KUBERNETES_SINK,
     DeliveryStatus,
     RemoteSink,

@@ -23,10 +23,10 @@ from pinfold.checkpoints.mode import Mode
 from pinfold.checkpoints.store import StateStore
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.load import LoadedConfig
-from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.policy import is_kubelet_pinning_disabled
-from pinfold.config.setup.kubelet.reservation import check_kubelet_reservation
-from pinfold.config.setup.kubelet.settings import (
+from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
+from pinfold.config.resolve.kubelet.policy import is_kubelet_pinning_disabled
+from pinfold.config.resolve.kubelet.reservation import check_kubelet_reservation
+from pinfold.config.resolve.kubelet.settings import (
     KubeletWatch,
     apply_kubelet_defaults,
     discover_kubelet,
@@ -34,20 +34,19 @@ from pinfold.config.setup.kubelet.settings import (
     kubelet_cgroup_root_setting,
     with_kubelet_defaults,
 )
-from pinfold.config.setup.servers import configured_sockets, status_page_url
-from pinfold.config.setup.sources import node_name
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
+from pinfold.config.resolve.servers import configured_sockets, status_page_url
+from pinfold.config.resolve.sources import node_name
+from pinfold.config.schema import Config
 from pinfold.daemon.decide.state import NodeRules, Snapshot, StateManager
-from pinfold.daemon.enforce.backends import Backend, build_no_op_enforcement, parse_parent_cgroup_path
 from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator, runs_in_installed_unit
-from pinfold.daemon.enforce.memory_holds import start_memory_holder
+from pinfold.daemon.enforce.memory_holder import start_memory_holder
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.features import Feature
 from pinfold.daemon.gate.late_starts import start_restart_worker
 from pinfold.daemon.inbox import ChangedInput, Inbox
 from pinfold.daemon.initial_state import load_saved_state
-from pinfold.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets, withdraw_pod_annotations
 from pinfold.daemon.loop import Daemon
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.devices import DeviceOptions, DeviceWatch
 from pinfold.daemon.observe.interference import InterferenceMeter
 from pinfold.daemon.observe.node_version import NodeVersion
@@ -57,13 +56,20 @@ from pinfold.daemon.pins.exec_kills import ExecKillWatch
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.daemon.publish.decision_log import DecisionLog
 from pinfold.daemon.publish.publisher import Publisher
-from pinfold.daemon.publish.startup_taint import StartupTaint
+from pinfold.daemon.publish.taint_readiness import StartupTaint
+from pinfold.daemon.release_cleanup import (
+    CgroupAccess,
+    connect_to_runtime,
+    widen_stored_cpusets,
+    withdraw_pod_annotations,
+)
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
 from pinfold.explain.rules.eviction_decision import describe_replacement_without_eviction
 from pinfold.isolation.rules.cpus import workload_cgroups
 from pinfold.model.state import PodRecord, State
 from pinfold.podresources.view import Shape
 from pinfold.policies.managers import why_nothing_is_pinned
+from pinfold.startup.backends import Backend, build_no_op_enforcement
 from pinfold.startup.config_watch import ConfigWatch
 from pinfold.startup.descriptors import agent_connection_limits, reserve_descriptors
 from pinfold.startup.exit_reason import record_start
@@ -203,8 +209,8 @@ def run(
         def start_features() -> Iterator[Feature]:
             """Yield the configured features, in the order in which the loop calls them."""
             if config.sources.has_kubelet_source:
-                from pinfold.daemon.enforce.sandboxes import start_sandbox_updater
-                from pinfold.daemon.observe.resource_claims import ClaimWatch
+                from pinfold.daemon.enforce.sandbox_updater import start_sandbox_updater
+                from pinfold.daemon.observe.claim_watch import ClaimWatch
 
                 claims = ClaimWatch(config, inbox.notify, get_starting_pods)
                 stack.callback(claims.stop)

@@ -12,20 +12,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pinfold.config.kubelet.locate import Kubelet
-from pinfold.config.schema import Config
-from pinfold.config.setup.servers import (
+from pinfold.config.resolve.servers import (
     build_http_tls,
     node_service_socket_access,
     podresources_endpoints,
     queue_page_url,
 )
-from pinfold.config.setup.sources import node_name
+from pinfold.config.resolve.sources import node_name
+from pinfold.config.schema import Config
 from pinfold.daemon.control.server import ControlServer
 from pinfold.daemon.decide.state import Snapshot
 from pinfold.daemon.inbox import Inbox
 from pinfold.daemon.loop import Daemon
 from pinfold.daemon.observe.devices import any_pod_awaits_devices, list_awaited_resources
-from pinfold.daemon.publish.report import build_node_identity
+from pinfold.daemon.publish.reporter import build_node_identity
 from pinfold.model.problems import Problem
 from pinfold.occupancy.rules.shortage import find_shortages
 from pinfold.parts.device_plugin.feature import TokenAdvertiser
@@ -189,7 +189,7 @@ class AgentServers:
         return {"/metrics": metrics_route(registry)}
 
     def _build_status_page_routes(self, daemon: Daemon) -> Mapping[str, Route]:
-        from pinfold.status.status_page import StatusPage
+        from pinfold.status.page_routes import StatusPage
 
         machine = _cached_topology_reader(self._config, self._snapshot)
         queue_page = queue_page_url(self._config)

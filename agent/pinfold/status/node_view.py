@@ -33,7 +33,7 @@ from pinfold.policies.pods.cpu_limits import describe_lowered_limits
 from pinfold.reconcile.devices import alignment_notes
 from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.preview import LocalWait
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

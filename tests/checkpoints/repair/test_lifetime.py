@@ -21,7 +21,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import ManagerConfig, policy_in_force, start
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.room import effective_reservations
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.harness.state_managers import reconcile, rules, started

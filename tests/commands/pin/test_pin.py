@@ -16,7 +16,6 @@ from click.testing import CliRunner
 
 from pinfold.commands.pin.command import pin
 from pinfold.commands.status import format_pod_table
-from pinfold.daemon.enforce.backends import build_no_op_enforcement
 from pinfold.daemon.enforce.host_isolation import HostIsolation
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.pins.confined_units import ConfinedUnits
@@ -30,6 +29,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.pins.services import read_usage_by_node
 from pinfold.pods.sources.manifests import ManifestDirectory
 from pinfold.policies.managers import ManagerConfig, start
+from pinfold.startup.backends import build_no_op_enforcement
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.pinned_memory import write_meminfo, write_usage
 from tests.harness.service_node import (

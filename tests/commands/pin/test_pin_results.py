@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from pinfold.checkpoints.files import FileOps
-from pinfold.daemon.enforce.verification import PIN_COMMAND_SECONDS, ContainerVerifier
+from pinfold.daemon.enforce.verification_tracker import PIN_COMMAND_SECONDS, ContainerVerifier
 from pinfold.errors import AgentError
 from pinfold.support.log import JSONFormatter, PlainFormatter
 from tests.commands.pin.pin_histories import History, run_history

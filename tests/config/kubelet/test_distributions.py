@@ -16,8 +16,8 @@ from pinfold.commands.config import command as config_command
 from pinfold.commands.doctor import run_checks
 from pinfold.config.kubelet.locate import locate_kubelet
 from pinfold.config.load import ConfigError, load
-from pinfold.config.setup.kubelet.policy import detect_kubelet_policy
-from pinfold.config.setup.kubelet.settings import load_with_kubelet_defaults
+from pinfold.config.resolve.kubelet.policy import detect_kubelet_policy
+from pinfold.config.resolve.kubelet.settings import load_with_kubelet_defaults
 from pinfold.errors import BadInputError
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document

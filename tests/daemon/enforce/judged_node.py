@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from pinfold.checkpoints.mode import Mode
+from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.settings import discover_kubelet
-from pinfold.daemon.enforce.memory_holds import HOLD_SECONDS, REPEAT_SECONDS
-from pinfold.daemon.leaving import CgroupAccess, withdraw_pod_annotations
+from pinfold.daemon.enforce.memory_holder import HOLD_SECONDS, REPEAT_SECONDS
 from pinfold.daemon.publish import events
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
+from pinfold.daemon.release_cleanup import CgroupAccess, withdraw_pod_annotations
 from pinfold.enforcement.rules.resize_writes import REPORT_SECONDS
 from pinfold.enforcement.target import compute_cgroup_intents
 from pinfold.model.cgroup_names import ContainerCgroup, Driver, PodCgroup

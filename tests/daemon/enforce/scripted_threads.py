@@ -6,7 +6,7 @@ import errno
 import os
 from pathlib import Path
 
-from pinfold.enforcement.cgroups.threads import Scheduler
+from pinfold.enforcement.cgroups.thread_writer import Scheduler
 from pinfold.model.cpuset import CPUSet
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 

@@ -15,21 +15,21 @@ from types import SimpleNamespace
 
 import pytest
 
+from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.settings import discover_kubelet
 from pinfold.daemon import loop
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.decide.rules import ConfiguredRules
-from pinfold.daemon.enforce import backends
 from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator
-from pinfold.daemon.enforce.memory_holds import build_memory_holder
+from pinfold.daemon.enforce.memory_holder import build_memory_holder
 from pinfold.daemon.gate import nri_connection
 from pinfold.daemon.gate import waits as start_waits
 from pinfold.daemon.inbox import ControlRequest, Inbox
-from pinfold.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.observer import PodSources
 from pinfold.daemon.publish.publisher import Publisher
+from pinfold.daemon.release_cleanup import CgroupAccess, connect_to_runtime, widen_stored_cpusets
 from pinfold.enforcement.formats.nri import NRIError, Runtime
+from pinfold.startup import backends
 from pinfold.startup.run import build_start_gate
 from pinfold.status.node_view import NodeSnapshots
 from pinfold.status.series import Counters

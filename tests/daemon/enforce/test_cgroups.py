@@ -12,11 +12,11 @@ import pytest
 
 from pinfold.checkpoints.store import NAME, StateWriteError
 from pinfold.daemon.control.client import FINISHED, PREPARE
-from pinfold.daemon.enforce.backends import build_backend
 from pinfold.daemon.inbox import ChangedInput
 from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.pod import QOSClass
 from pinfold.model.state import PodPhase, ResizeState
+from pinfold.startup.backends import build_backend
 from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.daemon.simulation import GIB, Simulation
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
@@ -46,7 +46,7 @@ class Node(Simulation):
 def node(tmp_path, monkeypatch):
     """A node whose pod `db` has a process on CPU 1."""
     node = Node(tmp_path)
-    monkeypatch.setattr("pinfold.daemon.enforce.backends.KernelCgroupFiles", lambda: node.kernel)
+    monkeypatch.setattr("pinfold.startup.backends.KernelCgroupFiles", lambda: node.kernel)
     node.start()
     node.apply("db", gib=4)
     grant = node.call(PREPARE, pod="db", container="app")
@@ -173,7 +173,7 @@ def test_release_command_reports_unwritable_cgroups(node, monkeypatch):
 
 
 def test_cpuset_is_corrected_after_stale_write_completes(node, monkeypatch):
-    monkeypatch.setattr("pinfold.daemon.enforce.backends.BoundedCalls", partial(BoundedCalls, 0.05))
+    monkeypatch.setattr("pinfold.startup.backends.BoundedCalls", partial(BoundedCalls, 0.05))
     node.restart()
     write, unblocked, written = node.kernel.write, threading.Event(), threading.Event()
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.occupancy.annotations.publish import StatusBuilder
 from pinfold.occupancy.rules.report import NodeIdentity

@@ -17,7 +17,7 @@ from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.enforcement.progress import Applied
+from pinfold.enforcement.passes.progress import Applied
 from pinfold.enforcement.start_writer import StartWriter
 from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.cgroup_settings import Settings

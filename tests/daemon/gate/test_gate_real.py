@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.daemon.enforce.sandboxes import list_sandboxed_containers
+from pinfold.daemon.enforce.sandbox_updater import list_sandboxed_containers
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.enforcement.runtime.cri import CRIClient
 from pinfold.model.cgroup_names import Driver

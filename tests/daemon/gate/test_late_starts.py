@@ -13,7 +13,7 @@ import pytest
 from pinfold.checkpoints.files import FileOps
 from pinfold.commands.status import format_node_status
 from pinfold.daemon.gate import nri_connection
-from pinfold.enforcement.late_start_record import LateStartsFile
+from pinfold.enforcement.records.late_start_record import LateStartsFile
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import Observed
 from pinfold.model.cpuset import CPUSet

@@ -10,7 +10,7 @@ import pytest
 from pinfold.commands.status import filter_status, format_node_status
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
-from pinfold.status.status_page import StatusPage
+from pinfold.status.page_routes import StatusPage
 from pinfold.support.servers.routes import Request
 from pinfold.tools.doctor.redaction import Redaction
 from pinfold.topology.sysfs.reader import read_topology

@@ -11,7 +11,7 @@ from pinfold.daemon.observe.memory import MemoryWatch
 from pinfold.model.problems import ProblemKind
 from pinfold.policies.managers import start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
-from pinfold.status.formats.encoding import select_problems
+from pinfold.status.formats.status_json import select_problems
 from tests.daemon.scripted_node import Node
 from tests.harness.forked import run_pinfold
 from tests.harness.pinned_memory import GIB, write_meminfo, write_usage

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import Inbox
 from pinfold.daemon.loop import Daemon
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.devices import DeviceWatch
 from pinfold.daemon.observe.observer import InputCollector, PodSources
 from pinfold.daemon.publish.publisher import Publisher

@@ -8,7 +8,7 @@ from collections import defaultdict
 from contextlib import contextmanager
 from dataclasses import replace
 
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
 from pinfold.model.cgroup_names import Driver
 from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from pinfold.occupancy.annotations.publish import StatusBuilder

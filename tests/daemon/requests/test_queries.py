@@ -12,7 +12,6 @@ import pytest
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.control.client import ControlClient, ControlSocketError, RemoteError
 from pinfold.daemon.control.server import Caller, ControlServer
-from pinfold.daemon.enforce.backends import build_no_op_enforcement
 from pinfold.daemon.inbox import RequestCancelledError
 from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
@@ -21,6 +20,7 @@ from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.policies.managers import start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from pinfold.startup.backends import build_no_op_enforcement
 from tests.daemon.loops import HungSource, looping
 from tests.harness.agents import pod_text
 from tests.harness.nodes import named

@@ -16,7 +16,7 @@ from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
 from pinfold.enforcement.processes import find_host_processes_on_cpus, read_cpu_affinity
 from pinfold.enforcement.rules.intents import CgroupOptions, intent
-from pinfold.enforcement.rules.pins import pins
+from pinfold.enforcement.rules.write_plan import pins
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, Driver, KubepodsCgroup, PodCgroup, QOSCgroup
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet

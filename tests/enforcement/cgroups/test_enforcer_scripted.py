@@ -15,7 +15,7 @@ from pinfold.enforcement.cgroups.errors import NotEffectiveError, OutOfRangeErro
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.rules.drift import Drift
 from pinfold.enforcement.rules.intents import CgroupOptions, intent
-from pinfold.enforcement.rules.pins import PinPlan, pins
+from pinfold.enforcement.rules.write_plan import PinPlan, pins
 from pinfold.model.cgroup_names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.enforcement.rules.intents import CgroupOptions, Intents
-from pinfold.enforcement.rules.pins import Pin, hold_back, limits_to_check, pins_of
+from pinfold.enforcement.rules.write_plan import Pin, hold_back, limits_to_check, pins_of
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import NO_LIMIT, Observed, Settings
 from pinfold.model.cpuset import CPUSet

@@ -22,7 +22,7 @@ from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.validation import validate_pod
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.policies.nodes import machine, managers
 from tests.twin.allowances import (
     UNLIMITED,

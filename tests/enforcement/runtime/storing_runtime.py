@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pinfold.enforcement.cgroups.errors import RuntimeCallError
-from pinfold.enforcement.rules.leaving import Cpuset, StoredSpec
+from pinfold.enforcement.rules.leftovers import Cpuset, StoredSpec
 from pinfold.model.cpuset import CPUSet
 
 

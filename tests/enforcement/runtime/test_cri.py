@@ -10,8 +10,8 @@ import pytest
 from pinfold.enforcement.cgroups.errors import CgroupGoneError, RuntimeCallError
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.enforcement.rules.intents import CgroupOptions, Intents
-from pinfold.enforcement.rules.pins import pins_of
 from pinfold.enforcement.rules.spec_quotas import plan_quotas_beside_runtime
+from pinfold.enforcement.rules.write_plan import pins_of
 from pinfold.enforcement.runtime.cri import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
 from pinfold.model.cgroup_names import ContainerCgroup, Driver
 from pinfold.model.cgroup_settings import Settings

@@ -12,8 +12,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from pinfold.config.schema import Config
-from pinfold.daemon.enforce.backends import build_backend
-from pinfold.daemon.leaving import CgroupAccess, widen_stored_cpusets
+from pinfold.daemon.release_cleanup import CgroupAccess, widen_stored_cpusets
 from pinfold.enforcement.cgroups.enforcer import Enforcer
 from pinfold.enforcement.cgroups.errors import CgroupGoneError, CgroupPermissionError, RuntimeCallError
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
@@ -21,12 +20,13 @@ from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
 from pinfold.enforcement.processes import read_cpu_affinity
 from pinfold.enforcement.rules.intents import CgroupOptions
-from pinfold.enforcement.rules.pins import pins
+from pinfold.enforcement.rules.write_plan import pins
 from pinfold.enforcement.runtime.cri import CRIClient, RuntimeWriter
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import CPUState, Epoch, Grants, State
+from pinfold.startup.backends import build_backend
 from tests.enforcement.cgroups.cgroup_parent import ROOT, need_cpus, real_parent
 from tests.enforcement.runtime.containerd import Containerd, Message, private_containerd
 

@@ -17,7 +17,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.docs.pages import ROOT, fenced
 from tests.harness.nodes import PODS_ON, named, node
 from tests.harness.pods import app, guaranteed, init

@@ -12,8 +12,8 @@ import yaml
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from pinfold.config.resolve.managers import manager_config
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import manager_config
 from pinfold.explain.rules.sharing_reasons import (
     SharedPoolCause,
     SuggestedChange,

@@ -6,7 +6,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
 from pinfold.enforcement.rules.verification import APPLIED, CheckedPod, NodeVerification
 from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.occupancy import STATUS_ANNOTATION

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from pinfold.config.resolve.sources import build_pod_sources
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import build_pod_sources
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.pod import LOAD_BALANCING, PREFER_ISOLATED
 from pinfold.pods.sources import kubelet as kubelet_source

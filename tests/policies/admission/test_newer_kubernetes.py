@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.config.load import load
-from pinfold.config.setup.managers import manager_config
+from pinfold.config.resolve.managers import manager_config
 from pinfold.model.state import EMPTY_STATE
 from pinfold.policies.admission.pod import INVALID_POD, admit_pod
 from pinfold.policies.grants import fresh

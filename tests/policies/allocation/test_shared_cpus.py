@@ -12,7 +12,7 @@ from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import policy_in_force
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import named
 from tests.harness.pods import app, init, sidecar
 from tests.policies.cpu_machines import regular

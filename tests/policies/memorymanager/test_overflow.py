@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from pinfold.enforcement.last_pass import LastPass
+from pinfold.enforcement.passes.last_pass import LastPass
 from pinfold.enforcement.rules.intents import CgroupOptions, intent
 from pinfold.enforcement.target import compute_cgroup_intents
 from pinfold.model.cgroup_names import ContainerCgroup

@@ -13,7 +13,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import Epoch, State
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, start
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.hardware import Hybrid
 from pinfold.topology.sysfs.reader import read_topology

@@ -6,7 +6,7 @@ import json
 
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import EMPTY_STATE
-from pinfold.status.formats.encoding import encode_status, select_problems
+from pinfold.status.formats.status_json import encode_status, select_problems
 from tests.harness.nodes import node
 from tests.policies.cpu_machines import regular
 

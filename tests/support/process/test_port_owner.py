@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from pinfold.config.resolve.sources import fetch_kubelet_configz, probe_sources
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import fetch_kubelet_configz, probe_sources
 from pinfold.support.kube.access import ConnectionSettings
 from pinfold.support.kube.client import HTTPClient, PortOwnerError, RequestTimeoutError
 from pinfold.support.process.port_owner import wait_for_peer_uid

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from pinfold.config.resolve.servers import node_service_socket_access
 from pinfold.config.schema import Config
-from pinfold.config.setup.servers import node_service_socket_access
 from pinfold.support.servers.sockets import SocketAccess, SocketFile, SocketInUseError, SocketPathError
 
 LISTEN = (

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from pinfold.config.load import load
-from pinfold.config.setup.sources import build_pod_sources
+from pinfold.config.resolve.sources import build_pod_sources
 from pinfold.model.pod import QOSClass
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.sources import kubelet as kubelet_source

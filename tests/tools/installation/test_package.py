@@ -8,7 +8,7 @@ from unittest.mock import ANY
 import pytest
 
 from pinfold.config.load import load
-from pinfold.config.setup.whole_cores import find_unreserved_siblings
+from pinfold.config.resolve.whole_cores import find_unreserved_siblings
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.model.cpuset import CPUSet
 from pinfold.pins.services import PIN_MARK, format_drop_in

@@ -11,9 +11,9 @@ from hashlib import sha256
 
 import grpc
 
+from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.settings import discover_kubelet
-from pinfold.daemon.leaving import CgroupAccess
+from pinfold.daemon.release_cleanup import CgroupAccess
 from pinfold.enforcement.rules.systemd_units import id_bytes, properties_of
 from pinfold.model.cgroup_names import Driver
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings

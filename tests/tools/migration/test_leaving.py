@@ -183,7 +183,7 @@ def test_rollback_updates_no_container_whose_numa_nodes_the_kubelet_would_keep(n
 )
 @pytest.mark.long
 def test_runtime_that_hangs_does_not_fail_the_release(node, monkeypatch, call, backend):
-    monkeypatch.setattr("pinfold.daemon.leaving._CALL_SECONDS", 0.5)
+    monkeypatch.setattr("pinfold.daemon.release_cleanup._CALL_SECONDS", 0.5)
     for number in range(1, 5):
         node.add(pod(f"db{number}", cpu="1"), app=(str(number), "0"))
     node.daemon_reload()

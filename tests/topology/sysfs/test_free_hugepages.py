@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from pinfold.config.resolve.managers import read_free_hugepages
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import read_free_hugepages
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.topology.discovery import free_hugepages
 from pinfold.topology.sysfs.files import Sysfs

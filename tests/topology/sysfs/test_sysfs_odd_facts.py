@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from pinfold.config.resolve.managers import compute_capacity
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import compute_capacity
 from pinfold.model.cpuset import CPUSet
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.hardware import NodeKind

@@ -41,7 +41,7 @@ from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.daemon.pins.confined_units import avoid_local_units
 from pinfold.errors import BadInputError
-from pinfold.status.formats.encoding import encode_steps, render_steps
+from pinfold.status.formats.status_json import encode_steps, render_steps
 from pinfold.support.file_types import exists, is_file
 from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
 

@@ -23,8 +23,8 @@ from pinfold.commands.common.options import add_config_options, parse_config_ove
 from pinfold.commands.common.undo import explain_failure, undo_on_failure
 from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
 from pinfold.config.load import load
+from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.settings import discover_kubelet
 from pinfold.errors import BadInputError
 from pinfold.model.state import State
 from pinfold.model.versions import is_version_at_least

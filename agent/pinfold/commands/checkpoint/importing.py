@@ -28,9 +28,9 @@ from pinfold.commands.common.undo import undo_on_failure
 from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
 from pinfold.config.kubelet.merged import read_kubelet_config
 from pinfold.config.load import DEFAULT_PATH, load
+from pinfold.config.resolve.kubelet.advice import AND_ITS_SOURCE, list_overrides
+from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.advice import AND_ITS_SOURCE, list_overrides
-from pinfold.config.setup.kubelet.settings import discover_kubelet
 from pinfold.config.yaml_file import read_yaml
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.errors import BadInputError
@@ -39,7 +39,7 @@ from pinfold.model.text.plurals import format_count
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.reconcile.adoption import select_complete_records
 from pinfold.startup.kubelet_devices import migration_warnings
-from pinfold.status.formats.encoding import encode_steps, render_steps
+from pinfold.status.formats.status_json import encode_steps, render_steps
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.file_types import exists
 from pinfold.support.output import print_line

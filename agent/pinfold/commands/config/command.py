@@ -21,9 +21,14 @@ from pinfold.commands.common.options import (
 from pinfold.commands.config.reload import reload
 from pinfold.config.kubelet.locate import SETTINGS_HINT
 from pinfold.config.load import LoadedConfig, load
+from pinfold.config.resolve.kubelet.settings import discover_kubelet, inherit_from_kubelet, load_with_kubelet_defaults
+from pinfold.config.resolve.managers import (
+    POD_LEVEL_MANAGERS,
+    compute_reserved_resources,
+    manager_config,
+    node_capacity,
+)
 from pinfold.config.schema import Section
-from pinfold.config.setup.kubelet.settings import discover_kubelet, inherit_from_kubelet, load_with_kubelet_defaults
-from pinfold.config.setup.managers import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 from pinfold.config.yaml_file import ConfigError
 from pinfold.errors import AgentError
 from pinfold.model.pod import MEMORY, is_hugepages

@@ -27,8 +27,8 @@ from pinfold.commands.common.pod_arguments import (
 from pinfold.commands.explain.interference import add_interference_findings
 from pinfold.commands.explain.offline_node import open_offline_node
 from pinfold.config.load import load
+from pinfold.config.resolve.managers import feature_gates, removes_pod_quotas
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import feature_gates, removes_pod_quotas
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
 from pinfold.errors import AgentError, BadInputError
 from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot

@@ -12,9 +12,9 @@ from typing import Any
 
 from pinfold.checkpoints.direct_access import read_state
 from pinfold.config.load import LoadedConfig, load
+from pinfold.config.resolve.kubelet.settings import inherit_from_kubelet
+from pinfold.config.resolve.managers import manager_config, node_capacity, read_free_hugepages
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.settings import inherit_from_kubelet
-from pinfold.config.setup.managers import manager_config, node_capacity, read_free_hugepages
 from pinfold.daemon.pins.confined_units import avoid_local_units
 from pinfold.errors import BadInputError
 from pinfold.explain.snapshot import AdmissionSnapshot

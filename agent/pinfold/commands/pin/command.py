@@ -26,8 +26,8 @@ from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.cgroups.pin_slices import UNIT_DIRECTORY
 from pinfold.enforcement.cgroups.realtime import forbids_realtime_in_cgroups
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError
-from pinfold.enforcement.rules.limits import Size
-from pinfold.enforcement.rules.pins import RECLAIM_IN_PROGRESS
+from pinfold.enforcement.rules.pin_limits import Size
+from pinfold.enforcement.rules.write_plan import RECLAIM_IN_PROGRESS
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.cpuset import MAX_CPUS, CPUSet
 from pinfold.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
@@ -61,7 +61,7 @@ from pinfold.policies.pods.host_workloads import (
 )
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.policies.pods.pin_commands import format_restart_command
-from pinfold.status.formats.encoding import select_problems
+from pinfold.status.formats.status_json import select_problems
 from pinfold.support.file_types import exists
 from pinfold.support.output import print_line, print_lines
 from pinfold.support.process.interruptions import Interruptions

@@ -12,7 +12,7 @@ from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import format_cpus, format_numa_nodes
 from pinfold.policies.pods.host_workloads import is_template
 from pinfold.policies.pods.pin_commands import format_restart_command
-from pinfold.status.formats.encoding import select_problems
+from pinfold.status.formats.status_json import select_problems
 from pinfold.support.display.table import describe_granted
 
 

@@ -15,11 +15,11 @@ import click
 
 from pinfold.commands.common.options import add_config_options, parse_config_overrides
 from pinfold.config.load import ConfigError, load
+from pinfold.config.resolve.ignored import find_ignored_settings
+from pinfold.config.resolve.ineffective import find_ineffective_settings
+from pinfold.config.resolve.servers import QUEUE_LISTENERS, check_distinct_ports
+from pinfold.config.resolve.sources import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
 from pinfold.config.schema import Config, QueuesSection, ServerSource
-from pinfold.config.setup.ignored import find_ignored_settings
-from pinfold.config.setup.ineffective import find_ineffective_settings
-from pinfold.config.setup.servers import QUEUE_LISTENERS, check_distinct_ports
-from pinfold.config.setup.sources import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
 from pinfold.parts.queues.accountant.access_reviews import AccessReviewClient
 from pinfold.parts.queues.accountant.forwarding import Forwarder
 from pinfold.parts.queues.accountant.grpc import QueueGRPCServer

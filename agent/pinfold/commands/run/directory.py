@@ -31,8 +31,8 @@ from pinfold.commands.common.environment import SOCKET_VARIABLE
 from pinfold.commands.common.undo import SavedFile, explain_failure
 from pinfold.config.files import DROP_IN_DIRECTORY, find_config_files
 from pinfold.config.load import load
+from pinfold.config.resolve.servers import status_page_url
 from pinfold.config.schema import HTTPSection
-from pinfold.config.setup.servers import status_page_url
 from pinfold.config.yaml_file import ConfigError, read_yaml
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.rules.verification import SIMULATED

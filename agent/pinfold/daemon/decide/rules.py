@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 from pinfold.config.compare import find_differing_keys
+from pinfold.config.resolve.kubelet.partitions import read_saved_partitions
+from pinfold.config.resolve.managers import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.partitions import read_saved_partitions
-from pinfold.config.setup.managers import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 from pinfold.daemon.decide.state import LoopOptions, NodeRules
 from pinfold.enforcement.cgroups.hugetlb import are_hugepages_charged_as_memory
 from pinfold.isolation.rules.cpus import IsolationTarget

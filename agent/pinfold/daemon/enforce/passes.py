@@ -18,34 +18,34 @@ from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.hugetlb import restore_hugetlb_limit
 from pinfold.enforcement.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids, locate_kubepods
 from pinfold.enforcement.cgroups.pin_slices import WorkloadSlices
-from pinfold.enforcement.cgroups.recording import RecordingCgroupFiles
+from pinfold.enforcement.cgroups.read_cache import RecordingCgroupFiles
 from pinfold.enforcement.cgroups.tasks import TaskFinder
-from pinfold.enforcement.cgroups.threads import Scheduler
+from pinfold.enforcement.cgroups.thread_writer import Scheduler
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.enforcement.inheritance import Inheritance
-from pinfold.enforcement.last_pass import LastPass, SteadyPass
-from pinfold.enforcement.loaded_cpusets import LoadedCpusets
-from pinfold.enforcement.narrowing import Narrowing, NarrowingPass
-from pinfold.enforcement.progress import Applied, Progress
-from pinfold.enforcement.reader import CgroupReader, Located, TaskLocations
+from pinfold.enforcement.passes.inheriting_cgroups import Inheritance
+from pinfold.enforcement.passes.last_pass import LastPass, SteadyPass
+from pinfold.enforcement.passes.loaded_cpusets import LoadedCpusets
+from pinfold.enforcement.passes.narrowing import Narrowing, NarrowingPass
+from pinfold.enforcement.passes.progress import Applied, Progress
+from pinfold.enforcement.passes.reader import CgroupReader, Located, TaskLocations
+from pinfold.enforcement.passes.scope import find_pods_to_read, replace_pods
+from pinfold.enforcement.passes.thread_follower import ThreadFollower
+from pinfold.enforcement.passes.verdicts import Verdicts, check_inherited_affinities, verify_containers
 from pinfold.enforcement.rules.drift import INHERITED, Drift
+from pinfold.enforcement.rules.gate_overlap import is_extension_for_start, keep_own_cpus_of_pods
 from pinfold.enforcement.rules.inheritance import detach_pinned_pods, let_inherit
 from pinfold.enforcement.rules.intents import AddedCPUs, Intent, Intents, LoweredLimits
-from pinfold.enforcement.rules.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from pinfold.enforcement.rules.pool_followers import PoolFollowers, find_pool_followers
 from pinfold.enforcement.rules.spec_quotas import plan_quotas_beside_runtime
-from pinfold.enforcement.rules.starting import is_extension_for_start, keep_own_cpus_of_pods
-from pinfold.enforcement.rules.tasks import adjust_settings_for_task_locations
+from pinfold.enforcement.rules.task_location import adjust_settings_for_task_locations
 from pinfold.enforcement.rules.verification import (
     BACKEND_NONE,
     SIMULATED,
     describe_observe_only_mode,
 )
-from pinfold.enforcement.scope import find_pods_to_read, replace_pods
+from pinfold.enforcement.rules.write_plan import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from pinfold.enforcement.start_writer import StartWriter
 from pinfold.enforcement.target import EnforcementTarget, compute_cgroup_intents
-from pinfold.enforcement.threads import ThreadFollower
-from pinfold.enforcement.verdicts import Verdicts, check_inherited_affinities, verify_containers
 from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from pinfold.model.cgroup_settings import Observed, Settings

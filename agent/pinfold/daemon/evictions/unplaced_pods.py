@@ -16,8 +16,8 @@ from math import inf
 from typing import Protocol
 
 from pinfold.checkpoints.files import FileOps
+from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config, EvictionSection
-from pinfold.config.setup.sources import resolve_apiserver_connection
 from pinfold.daemon.decide.state import NodeRules, Snapshot, StateManager
 from pinfold.daemon.evictions.evictor import EvictionOutcome, EvictionResult, Evictor
 from pinfold.daemon.evictions.history import EvictionHistoryError, load_history, save_history

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import StateManager
-from pinfold.daemon.enforce.starts import StartOutcome, exclusive_cgroup_settings
+from pinfold.daemon.gate.starts import StartOutcome, exclusive_cgroup_settings
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.enforcement.cgroups.errors import CgroupError
-from pinfold.enforcement.late_start_record import LateStartsError, LateStartsFile
-from pinfold.enforcement.rules.threads import describe_lost_bindings
-from pinfold.enforcement.threads import ThreadFollower
+from pinfold.enforcement.passes.thread_follower import ThreadFollower
+from pinfold.enforcement.records.late_start_record import LateStartsError, LateStartsFile
+from pinfold.enforcement.rules.thread_affinity import describe_lost_bindings
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.derived import find_changed_keys
 from pinfold.model.state import PodRecord

@@ -17,16 +17,16 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from pinfold.checkpoints.mode import Mode
-from pinfold.daemon.enforce.starts import (
+from pinfold.daemon.gate.nri_connection import NRIConnection
+from pinfold.daemon.gate.runtime_containers import RuntimeContainers, to_container_cgroup
+from pinfold.daemon.gate.specs import GateOptions, decide_created_spec, decide_updated_spec
+from pinfold.daemon.gate.starts import (
     StartOutcome,
     StartRequest,
     exclusive_cgroup_settings,
     has_allocation_decision,
     is_placed,
 )
-from pinfold.daemon.gate.nri_connection import NRIConnection
-from pinfold.daemon.gate.runtime_containers import RuntimeContainers, to_container_cgroup
-from pinfold.daemon.gate.specs import GateOptions, decide_created_spec, decide_updated_spec
 from pinfold.daemon.gate.waits import Deadlines, LoopAccess, Start, StartWaits, awaits_resize, needs_decision
 from pinfold.enforcement.formats.nri import (
     ContainerEvent,

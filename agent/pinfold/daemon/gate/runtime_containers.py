@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from pinfold.daemon.enforce.starts import StartOutcome
+from pinfold.daemon.gate.starts import StartOutcome
 from pinfold.enforcement.formats.nri import NRIContainer
 from pinfold.enforcement.rules.added_cpus import record_added_cpus
 from pinfold.enforcement.rules.intents import AddedCPUs

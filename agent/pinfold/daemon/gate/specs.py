@@ -11,9 +11,9 @@ from pathlib import Path
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import Snapshot
-from pinfold.daemon.enforce.sandboxes import sandbox_settings
-from pinfold.daemon.enforce.starts import exclusive_cgroup_settings
+from pinfold.daemon.enforce.sandbox_updater import sandbox_settings
 from pinfold.daemon.gate.runtime_containers import to_container_cgroup
+from pinfold.daemon.gate.starts import exclusive_cgroup_settings
 from pinfold.enforcement.formats.nri import NRIContainer, Runtime
 from pinfold.enforcement.rules.intents import AddedCPUs, Intent
 from pinfold.enforcement.rules.sandboxes import is_sandboxed_handler
@@ -41,7 +41,7 @@ class GateOptions:
     # cpuset to the updates of pinned pods, and pin every container again afterwards.
     after_update: bool = False
     sandboxed_handlers: Collection[str] = ()  # the patterns of `enforcement.sandboxedHandlers`
-    # whether `pinfold.daemon.enforce.sandboxes` updates the specs when the shared pool changes
+    # whether `pinfold.daemon.enforce.sandbox_updater` updates the specs when the shared pool changes
     updates_sandboxes: bool = False
 
     def is_sandboxed(self, container: NRIContainer) -> bool:

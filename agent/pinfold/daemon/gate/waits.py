@@ -16,7 +16,8 @@ from functools import partial
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import Snapshot
-from pinfold.daemon.enforce.starts import (
+from pinfold.daemon.gate.runtime_containers import to_container_cgroup
+from pinfold.daemon.gate.starts import (
     StartOutcome,
     StartRequest,
     exclusive_cgroup_settings,
@@ -24,10 +25,9 @@ from pinfold.daemon.enforce.starts import (
     is_placed,
     start_outcome,
 )
-from pinfold.daemon.gate.runtime_containers import to_container_cgroup
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupGoneError
 from pinfold.enforcement.formats.nri import NRIContainer
-from pinfold.enforcement.progress import Applied, Progress
+from pinfold.enforcement.passes.progress import Applied, Progress
 from pinfold.enforcement.rules.intents import AddedCPUs
 from pinfold.enforcement.start_writer import StartWriter
 from pinfold.model.cgroup_settings import Settings

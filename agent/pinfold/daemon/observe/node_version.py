@@ -8,10 +8,10 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from pinfold.config.resolve.kubelet.partitions import read_saved_partitions, save_partitions
+from pinfold.config.resolve.kubelet.version import apply_node_version, read_saved_version, save_version
+from pinfold.config.resolve.sources import is_cluster_node, node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.partitions import read_saved_partitions, save_partitions
-from pinfold.config.setup.kubelet.version import apply_node_version, read_saved_version, save_version
-from pinfold.config.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
 from pinfold.support.log import log_event
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ from math import inf
 from pathlib import PurePosixPath
 
 from pinfold.checkpoints.mode import Mode
+from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.desired import DesiredSettings
 from pinfold.daemon.decide.state import Snapshot, StateManager
-from pinfold.daemon.enforce.backends import parse_parent_cgroup_path
 from pinfold.daemon.enforce.host_isolation import build_isolator
 from pinfold.daemon.features import Feature, Query
 from pinfold.errors import AgentError

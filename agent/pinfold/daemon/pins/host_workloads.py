@@ -20,9 +20,9 @@ from pinfold.daemon.features import Feature, Query
 from pinfold.daemon.observe.memory import read_available
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupTimeoutError
 from pinfold.enforcement.cgroups.pin_slices import WorkloadSlices
-from pinfold.enforcement.rules.limits import MEMORY_MAX, Size
-from pinfold.enforcement.rules.pins import HeldBack
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation
+from pinfold.enforcement.rules.pin_limits import MEMORY_MAX, Size
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation
+from pinfold.enforcement.rules.write_plan import HeldBack
 from pinfold.errors import AgentError
 from pinfold.explain.rules.advice import advised
 from pinfold.model.cgroup_names import ContainerCgroup

@@ -14,7 +14,7 @@ from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.daemon.publish.preview import PreviewFilter
-from pinfold.daemon.publish.report import Reporter
+from pinfold.daemon.publish.reporter import Reporter
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.occupancy import BoundPod
 from pinfold.model.problems import Problem

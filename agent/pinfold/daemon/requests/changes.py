@@ -18,6 +18,7 @@ from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.host_isolation import HostIsolation, HostRestoreResult
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.features import Features, Query
+from pinfold.daemon.node_status import NodeStatus
 from pinfold.daemon.pins.exec_kills import ExecKillWatch
 from pinfold.daemon.pins.host_workloads import (
     PinWatch,
@@ -27,9 +28,8 @@ from pinfold.daemon.pins.host_workloads import (
     prepare_memory_limit,
     require_workload_slices,
 )
-from pinfold.daemon.status import NodeStatus
 from pinfold.enforcement.processes import Process
-from pinfold.enforcement.rules.pins import RECLAIM_IN_PROGRESS, Pin
+from pinfold.enforcement.rules.write_plan import RECLAIM_IN_PROGRESS, Pin
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.cgroup_names import ContainerCgroup, QOSCgroup
 from pinfold.model.cpuset import CPUSet
@@ -48,7 +48,7 @@ from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.steps import Handlers
 from pinfold.reconcile.suspension import contain_errors
-from pinfold.status.formats.encoding import encode_steps
+from pinfold.status.formats.status_json import encode_steps
 from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 from pinfold.support.servers.health import HealthChecks

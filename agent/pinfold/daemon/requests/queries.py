@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from pinfold import __version__
-from pinfold.daemon.connections import LoopInputs, LoopOutputs
 from pinfold.daemon.control.server import Caller
 from pinfold.daemon.decide.state import Snapshot
 from pinfold.daemon.features import Features
 from pinfold.daemon.inbox import Inbox, RequestCancelledError
+from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.interference import InterferenceMeter
 from pinfold.daemon.pins.confined_units import FOR_STATUS_SECONDS
 from pinfold.daemon.requests.changes import REFRESH, find_admitted_pod

@@ -1,6 +1,6 @@
 """Reads the cgroups, detects drift, applies planned writes, and measures the isolation gap.
 
-`pinfold.enforcement.rules.pins` decides what to write. This module writes in the given order, and reads the
+`pinfold.enforcement.rules.write_plan` decides what to write. This module writes in the given order, and reads the
 actual values from the kernel instead of caching them.
 """
 
@@ -15,7 +15,7 @@ from typing import Protocol
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, PartitionError
 from pinfold.enforcement.cgroups.files import BatchWriter
 from pinfold.enforcement.rules.drift import Drift, drift, isolation_gap
-from pinfold.enforcement.rules.pins import RECLAIMING, Pin, PinPlan, PinStep
+from pinfold.enforcement.rules.write_plan import RECLAIMING, Pin, PinPlan, PinStep
 from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from pinfold.model.cgroup_settings import EVERY_SETTING, Observed, Settings

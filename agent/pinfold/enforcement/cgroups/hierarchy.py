@@ -14,7 +14,7 @@ from pinfold.enforcement.cgroups.errors import CgroupAction, NoControllerError, 
 from pinfold.enforcement.cgroups.files import CgroupFiles, CpusetBatch, KernelCgroupFiles, TimeLimitedCgroupFiles
 from pinfold.enforcement.cgroups.v1 import CgroupV1
 from pinfold.enforcement.cgroups.v2 import CgroupV2
-from pinfold.enforcement.rules.limits import Limits
+from pinfold.enforcement.rules.pin_limits import Limits
 from pinfold.model.cgroup_settings import EVERY_SETTING, Observed, Settings
 from pinfold.model.cpuset import CPUSet
 

@@ -1,6 +1,6 @@
 """Reads the CPU and memory limits of cgroups and systemd units, and finds out how to remove them.
 
-`pinfold.enforcement.rules.limits` compares them with an allocation.
+`pinfold.enforcement.rules.pin_limits` compares them with an allocation.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pinfold.enforcement.cgroups.errors import CgroupGoneError
 from pinfold.enforcement.cgroups.files import MAX_DEPTH
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError, UnknownPropertyError
-from pinfold.enforcement.rules.limits import (
+from pinfold.enforcement.rules.pin_limits import (
     CPU_QUOTA,
     MEMORY_HIGH,
     MEMORY_LIMIT,

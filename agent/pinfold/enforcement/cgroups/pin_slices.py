@@ -22,7 +22,8 @@ from pinfold.enforcement.cgroups.limits import describe_unit_remedy, read_cgroup
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError, wait_for_unit
 from pinfold.enforcement.cgroups.usage import read_oom_events
 from pinfold.enforcement.rules.intents import Intents
-from pinfold.enforcement.rules.limits import (
+from pinfold.enforcement.rules.pin_health import PinHealth, PinReading
+from pinfold.enforcement.rules.pin_limits import (
     MEMORY_HIGH,
     LimitedCgroup,
     Limits,
@@ -32,9 +33,8 @@ from pinfold.enforcement.rules.limits import (
     format_limits,
     lower_limits,
 )
-from pinfold.enforcement.rules.pin_health import PinHealth, PinReading
 from pinfold.enforcement.rules.systemd_units import Property, cpuset_reset_properties, properties_of
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation, TaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation, TaskLocation
 from pinfold.enforcement.rules.verification import describe_service_outside_slice, describe_unit_restrictions
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup
 from pinfold.model.cgroup_settings import Observed, Settings

@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.kubepods import walk_cgroups_outside_kubepods
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation, TaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation, TaskLocation
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import Observed
 from pinfold.model.cpuset import union

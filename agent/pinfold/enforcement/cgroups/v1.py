@@ -30,7 +30,7 @@ from pinfold.enforcement.cgroups.files import (
     parse_counters,
     parse_cpuset_cached,
 )
-from pinfold.enforcement.rules.limits import CPU_QUOTA, MEMORY_MAX, Limits
+from pinfold.enforcement.rules.pin_limits import CPU_QUOTA, MEMORY_MAX, Limits
 from pinfold.model.cgroup_settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, quota_and_period
 from pinfold.model.cpuset import CPUSet, NodeMask
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import TypeAlias
 
-from pinfold.enforcement.rules.pins import Pin
+from pinfold.enforcement.rules.write_plan import Pin
 from pinfold.model.cgroup_names import CgroupKey
 from pinfold.model.cgroup_settings import Observed, Settings, shares_differ
 from pinfold.model.cpuset import CPUSet, node_ids

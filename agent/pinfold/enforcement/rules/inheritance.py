@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 
 from pinfold.enforcement.rules.intents import Intent, Intents
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from pinfold.model.cgroup_settings import Observed
 from pinfold.model.cpuset import CPUSet

@@ -15,7 +15,7 @@ from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import NamedTuple, TypeAlias
 
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import NO_LIMIT, Observed

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from pinfold.enforcement.rules.intents import Intents
 from pinfold.enforcement.rules.kubelet_quotas import find_kubelet_quota
-from pinfold.enforcement.rules.pins import PinPlan
+from pinfold.enforcement.rules.write_plan import PinPlan
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings, quota_of
 from pinfold.model.pod import CPU

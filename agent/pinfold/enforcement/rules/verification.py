@@ -14,7 +14,7 @@ from enum import StrEnum
 
 from pinfold.enforcement.rules.intents import Intent, Intents
 from pinfold.enforcement.rules.pin_health import PinHealth, WorkloadState
-from pinfold.enforcement.rules.tasks import ContainerTaskLocation, TaskLocation
+from pinfold.enforcement.rules.task_location import ContainerTaskLocation, TaskLocation
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
 from pinfold.model.cpuset import CPUSet

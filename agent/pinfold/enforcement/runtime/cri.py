@@ -31,7 +31,7 @@ from pinfold.enforcement.cgroups.errors import (
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.kubepods import has_crun_subgroup
 from pinfold.enforcement.cgroups.units import UnitWriter, is_runtime_scope
-from pinfold.enforcement.rules.leaving import Cpuset, StoredSpec
+from pinfold.enforcement.rules.leftovers import Cpuset, StoredSpec
 from pinfold.model.cgroup_names import ContainerCgroup, parse_cgroup
 from pinfold.model.cgroup_settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking, normalize_quota
 from pinfold.model.cpuset import CPUListError, CPUSet

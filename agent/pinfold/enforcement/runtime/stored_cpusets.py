@@ -1,6 +1,6 @@
 """Replaces the cpusets that the runtime and systemd have stored for the kubelet's containers, when pinfold leaves the node.
 
-`pinfold.enforcement.rules.leaving` decides.
+`pinfold.enforcement.rules.leftovers` decides.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pinfold.enforcement.cgroups.preserve import preserve_other_settings
 from pinfold.enforcement.cgroups.systemd.client import NoSuchUnitError, SystemdBus, SystemdError
 from pinfold.enforcement.cgroups.systemd.drop_ins import DropIns
 from pinfold.enforcement.cgroups.units import UnitWriter, is_runtime_scope
-from pinfold.enforcement.rules.leaving import (
+from pinfold.enforcement.rules.leftovers import (
     Cpuset,
     LeftContainer,
     StoredSpec,

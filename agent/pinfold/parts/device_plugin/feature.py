@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config, DevicePluginSection
-from pinfold.config.setup.sources import node_name, resolve_apiserver_connection
 from pinfold.daemon.features import Feature
 from pinfold.errors import AgentError
 from pinfold.model.problems import Problem, ProblemKind, advise

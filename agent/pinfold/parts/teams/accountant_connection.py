@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from pinfold.config.resolve.sources import resolve_accountant_connection
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import resolve_accountant_connection
 from pinfold.daemon.decide.state import Snapshot, StateManager
 from pinfold.daemon.features import Feature
 from pinfold.model.pod import Pod
@@ -35,7 +35,7 @@ from pinfold.reconcile.queue_gate import OVER_QUEUE, Answer, QueueVerdict, descr
 from pinfold.status.node_view import NodeView
 
 if TYPE_CHECKING:
-    from pinfold.daemon.publish.report import RemoteSink, Reporter
+    from pinfold.daemon.publish.reporter import RemoteSink, Reporter
     from pinfold.parts.queues.accountant.server import QueueServer
     from pinfold.parts.queues.host.gate import HostQueues
 

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 
-from pinfold.enforcement.rules.limits import lower_limits
+from pinfold.enforcement.rules.pin_limits import lower_limits
 from pinfold.pins.rules.slice_settings import (
     SYSTEM_SLICE,
     Line,

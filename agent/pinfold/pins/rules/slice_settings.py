@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from pinfold.enforcement.rules.limits import (
+from pinfold.enforcement.rules.pin_limits import (
     CPU_QUOTA,
     MEMORY_HIGH,
     MEMORY_LIMIT,

@@ -16,8 +16,8 @@ from pinfold.checkpoints.formats.state import NewerStateError
 from pinfold.checkpoints.store import NAME, PID_NAME, lock_holder_pid
 from pinfold.config.compare import digest_config
 from pinfold.config.load import LoadedConfig
+from pinfold.config.resolve.servers import configured_sockets
 from pinfold.config.schema import Config
-from pinfold.config.setup.servers import configured_sockets
 from pinfold.daemon.control.client import AgentNotRunningError, AgentVersionError, ControlClient, RemoteError
 from pinfold.daemon.control.server import ControlDeniedError
 from pinfold.daemon.inbox import RequestCancelledError

@@ -9,10 +9,10 @@ from enum import Enum, auto
 from pathlib import Path
 
 from pinfold.config.load import ConfigError, LoadedConfig
+from pinfold.config.resolve.ignored import find_ignored_settings
+from pinfold.config.resolve.ineffective import find_path_mistakes
+from pinfold.config.resolve.kubelet.policy import KubeletConflictError
 from pinfold.config.schema import Config
-from pinfold.config.setup.ignored import find_ignored_settings
-from pinfold.config.setup.ineffective import find_path_mistakes
-from pinfold.config.setup.kubelet.policy import KubeletConflictError
 from pinfold.daemon.decide.rules import build_rules
 from pinfold.errors import AgentError
 from pinfold.parts.teams.input_check import check_queue_input

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from pinfold.config.resolve.sources import is_cluster_node, node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
-from pinfold.daemon.observe.resource_claims import list_numa_nodes_with_cpus
+from pinfold.daemon.observe.claim_watch import list_numa_nodes_with_cpus
 from pinfold.errors import AgentError
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.formats.resource_claims import decode_resource_slice

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.kubelet.units import path_exists
-from pinfold.config.setup.kubelet.advice import get_embedding_distribution
+from pinfold.config.resolve.kubelet.advice import get_embedding_distribution
 from pinfold.enforcement.runtime.cri import CRIClient
 from pinfold.errors import AgentError
 from pinfold.support.process.own_pod import own_pod_name

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 
+from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import resolve_apiserver_connection
 from pinfold.errors import AgentError
 from pinfold.explain.snapshot import AdmissionSnapshot
 from pinfold.model.pod import Pod

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import PurePosixPath
 
+from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
 from pinfold.config.schema import Config, ManifestsSource
-from pinfold.daemon.enforce.backends import parse_parent_cgroup_path
 from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
 from pinfold.enforcement.rules.systemd_units import exec_slice, needs_stop_guard
 from pinfold.errors import AgentError

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
-from pinfold.config.setup.kubelet.policy import detect_kubelet_policy
+from pinfold.config.resolve.kubelet.policy import detect_kubelet_policy
 from pinfold.errors import AgentError
 from pinfold.startup.foreign_state import is_state_foreign
 from pinfold.tools.installation.affinities import preserving_affinities

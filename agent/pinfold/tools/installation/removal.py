@@ -20,12 +20,12 @@ from typing import Any
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.direct_access import lock_state
 from pinfold.checkpoints.store import StateLockedError
+from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
+from pinfold.config.resolve.servers import configured_sockets
 from pinfold.config.schema import Config, DevicePluginSection, ManifestsSource, PodsSourceSection
-from pinfold.config.setup.servers import configured_sockets
-from pinfold.daemon.enforce.backends import parse_parent_cgroup_path
 from pinfold.daemon.enforce.host_isolation import restore_host
-from pinfold.daemon.leaving import withdraw_pod_annotations
 from pinfold.daemon.pins.confined_units import read_confined_units
+from pinfold.daemon.release_cleanup import withdraw_pod_annotations
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus

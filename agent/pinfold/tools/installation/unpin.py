@@ -16,15 +16,19 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from pinfold.config.kubelet.locate import Kubelet
+from pinfold.config.resolve.kubelet.policy import detect_kubelet_policy
+from pinfold.config.resolve.kubelet.settings import apply_kubelet_defaults, discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.policy import detect_kubelet_policy
-from pinfold.config.setup.kubelet.settings import apply_kubelet_defaults, discover_kubelet
 from pinfold.daemon.decide.rules import read_machine
-from pinfold.daemon.enforce.backends import build_backend
 from pinfold.daemon.enforce.host_isolation import restore_host
-from pinfold.daemon.enforce.memory_holds import lift_saved_holds
-from pinfold.daemon.enforce.sandboxes import list_sandboxed_containers, sandbox_settings
-from pinfold.daemon.leaving import CgroupAccess, connect_to_runtime, locate_kubepods_cgroup, widen_stored_cpusets
+from pinfold.daemon.enforce.memory_holder import lift_saved_holds
+from pinfold.daemon.enforce.sandbox_updater import list_sandboxed_containers, sandbox_settings
+from pinfold.daemon.release_cleanup import (
+    CgroupAccess,
+    connect_to_runtime,
+    locate_kubepods_cgroup,
+    widen_stored_cpusets,
+)
 from pinfold.daemon.requests.changes import encode_cgroup_write
 from pinfold.enforcement.cgroups.enforcer import CgroupOperations
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupGoneError, RuntimeCallError, RuntimeUnavailableError
@@ -32,9 +36,9 @@ from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from pinfold.enforcement.cgroups.hugetlb import are_hugepages_charged_as_memory
 from pinfold.enforcement.cgroups.kubepods import Instances, scan_kubepods_cgroups
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.enforcement.rules.leaving import SavedRelease, decide_released_settings
-from pinfold.enforcement.rules.pins import Pin
+from pinfold.enforcement.rules.leftovers import SavedRelease, decide_released_settings
 from pinfold.enforcement.rules.spec_quotas import keep_newer_quota
+from pinfold.enforcement.rules.write_plan import Pin
 from pinfold.enforcement.target import EnforcementTarget
 from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
@@ -42,6 +46,7 @@ from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import State
 from pinfold.policies.grants import holds
+from pinfold.startup.backends import build_backend
 
 if TYPE_CHECKING:
     from pinfold.enforcement.runtime.cri import CRIClient

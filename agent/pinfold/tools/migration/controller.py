@@ -19,9 +19,9 @@ from pinfold.checkpoints.repair.apply import plan_safe_steps
 from pinfold.checkpoints.store import NAME, StateStore
 from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
 from pinfold.config.kubelet.start import KubeletCommandLine
+from pinfold.config.resolve.kubelet.policy import detect_kubelet_policy
+from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.policy import detect_kubelet_policy
-from pinfold.config.setup.sources import node_name, resolve_apiserver_connection
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, ControlSocketError
 from pinfold.daemon.decide.rules import build_local_rules, read_machine
 from pinfold.errors import AgentError

@@ -15,8 +15,8 @@ from pinfold.checkpoints.formats.kubelet.handover import (
     ALLOCATED_FILE,
 )
 from pinfold.config.kubelet.locate import Kubelet
+from pinfold.config.resolve.kubelet.advice import AND_ITS_SOURCE, list_overrides
 from pinfold.config.schema import Config
-from pinfold.config.setup.kubelet.advice import AND_ITS_SOURCE, list_overrides
 from pinfold.daemon.decide.rules import read_machine
 from pinfold.errors import BadInputError
 from pinfold.model.state import State
@@ -37,7 +37,7 @@ from pinfold.tools.migration.settings import (
 )
 
 if TYPE_CHECKING:
-    from pinfold.daemon.leaving import CgroupAccess
+    from pinfold.daemon.release_cleanup import CgroupAccess
 
 Report = Callable[[str], None]
 _GATES = "featureGates"
@@ -182,8 +182,8 @@ def reset_cgroups_for_kubelet(
     """Prepare the cgroups, and what systemd and the runtime have stored, for the kubelet's managers. Raises AgentError."""
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
     from pinfold.daemon.enforce.host_isolation import restore_host
-    from pinfold.daemon.enforce.memory_holds import lift_saved_holds
-    from pinfold.daemon.leaving import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+    from pinfold.daemon.enforce.memory_holder import lift_saved_holds
+    from pinfold.daemon.release_cleanup import CgroupAccess, connect_to_runtime, widen_stored_cpusets
     from pinfold.tools.installation.unpin import keep_inherited_cpus, reset_parent_cpusets
 
     access = access or CgroupAccess()

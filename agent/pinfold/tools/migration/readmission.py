@@ -20,8 +20,8 @@ from pydantic import ValidationError
 from pinfold.checkpoints.formats.kubelet.device_manager import AssignedDevices
 from pinfold.config.kubelet.keys import KUBELET_KEYS
 from pinfold.config.load import ConfigError
+from pinfold.config.resolve.managers import POD_LEVEL_MANAGERS, manager_config, node_capacity
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import POD_LEVEL_MANAGERS, manager_config, node_capacity
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, union_of
 from pinfold.model.device_counts import count_on_nodes
 from pinfold.model.pod import Container, ContainerKind, Pod, QOSClass, is_pod_level_resource, most_at_once

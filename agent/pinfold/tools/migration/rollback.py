@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from pinfold.checkpoints.formats.kubelet.handover import Export, add_isolated_cpus_to_shared_pool, export, forms_for
 from pinfold.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS, RESERVED_CGROUP_KEYS
 from pinfold.config.kubelet.merged import DEFAULT_EVICTION_HARD
+from pinfold.config.resolve.managers import POD_LEVEL_MANAGERS
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import POD_LEVEL_MANAGERS
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.derived import without_key

@@ -16,8 +16,8 @@ from pinfold.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig, count_reserved_cpus
 from pinfold.config.load import LoadedConfig
+from pinfold.config.resolve.managers import POD_LEVEL_MANAGERS, feature_gates
 from pinfold.config.schema import Config
-from pinfold.config.setup.managers import POD_LEVEL_MANAGERS, feature_gates
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import CPU, is_memory

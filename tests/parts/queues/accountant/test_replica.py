@@ -11,8 +11,8 @@ import pytest
 
 from pinfold.commands.queues.serve import build_lease_candidate
 from pinfold.config.load import ConfigError
+from pinfold.config.resolve.sources import read_pod_namespace
 from pinfold.config.schema import Config
-from pinfold.config.setup.sources import read_pod_namespace
 from pinfold.errors import AgentError
 from pinfold.parts.queues.accountant.lease import LeaseCandidate, LeaseName
 from pinfold.parts.queues.accountant.object_loading import ClusterObjectCache, QueueObjectPoller

@@ -15,7 +15,7 @@ from pinfold.policies.managers import ManagerConfig, start
 from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
 from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from pinfold.status.display.page.style import STYLE
-from pinfold.status.formats.encoding import encode_status
+from pinfold.status.formats.status_json import encode_status
 from pinfold.status.node_view import NodeView
 from pinfold.support.display.html_text import query_value, safe
 from pinfold.topology.discovery import policy_machine

@@ -11,7 +11,7 @@ from pinfold.model.text.plurals import format_count
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.formats.resource_claims import describe_claimed_devices
 from pinfold.status.display.interference import has_interference, summarize_measurement
-from pinfold.status.display.page.parts import (
+from pinfold.status.display.page.elements import (
     PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pinfold.model.status_keys import RejectedPodEntry, Status
 from pinfold.model.text.verdicts import format_cause
-from pinfold.status.display.page.parts import (
+from pinfold.status.display.page.elements import (
     format_pod_name,
     render_explain_link,
     render_hint,

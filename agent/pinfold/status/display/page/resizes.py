@@ -8,7 +8,7 @@ from pinfold.explain.display.size_changes import describe_size_changes
 from pinfold.model.state import PodRecord
 from pinfold.model.status_keys import PodEntry
 from pinfold.model.text.verdicts import format_cause
-from pinfold.status.display.page.parts import format_pod_name, render_hint, render_search_attributes
+from pinfold.status.display.page.elements import format_pod_name, render_hint, render_search_attributes
 from pinfold.support.display.html_text import safe
 
 

@@ -24,7 +24,7 @@ from pinfold.status.display.interference import (
     describe_measurement,
     has_interference,
 )
-from pinfold.status.display.page.parts import (
+from pinfold.status.display.page.elements import (
     PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,

@@ -10,7 +10,9 @@ from contextlib import contextmanager, suppress
 from fnmatch import fnmatch
 from pathlib import PurePosixPath
 
-from pinfold.commands.pin.command import HostClients, pin_workload, unpin_workload
+from pinfold.commands.pin.clients import HostClients
+from pinfold.commands.pin.pinning import pin_workload
+from pinfold.commands.pin.unpinning import unpin_workload
 from pinfold.daemon.control.client import ControlClient
 from pinfold.daemon.control.server import ControlServer
 from pinfold.daemon.decide.state import LoopOptions

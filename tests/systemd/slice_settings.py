@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 
-from pinfold.commands.pin.command import pin_workload, unpin_workload
+from pinfold.commands.pin.pinning import pin_workload
+from pinfold.commands.pin.unpinning import unpin_workload
 from pinfold.errors import AgentError
 from pinfold.model.quantity import Quantity
 from tests.systemd.evictions import host

@@ -105,7 +105,7 @@ class ReclaimingHost(Host):
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
-    monkeypatch.setattr("pinfold.commands.pin.command._RECLAIM_POLL_SECONDS", 0.01)
+    monkeypatch.setattr("pinfold.commands.pin.clients._RECLAIM_POLL_SECONDS", 0.01)
     made = ReclaimingHost(tmp_path)
     with made.manager.listening(), made.running():
         yield made

@@ -9,7 +9,9 @@ import traceback
 from contextlib import suppress
 from pathlib import Path
 
-from pinfold.commands.pin.command import HostClients, pin_workload, unpin_workload
+from pinfold.commands.pin.clients import HostClients
+from pinfold.commands.pin.pinning import pin_workload
+from pinfold.commands.pin.unpinning import unpin_workload
 from pinfold.daemon.control.client import ControlClient
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.errors import AgentError

@@ -66,8 +66,6 @@ def describe_return(before: Status, after: Status, pod: str = "") -> list[str]:
     """Return the lines that say what the agent has done with the units of a victim, or of all victims."""
     units, remaining = list_saved_units(before, pod), list_saved_units(after)
     wanted = [name for name, is_wanted in units.items() if is_wanted]
-    if wanted and not any("units" in eviction for eviction in before["evictions"]):
-        return [f"The running agent is too old to end the eviction; run `{format_start_command(wanted)}`"]
     started = [name for name in wanted if name not in remaining]
     later = [name for name in wanted if name in remaining]
     return _describe(started, later, [name for name in units if name not in wanted])

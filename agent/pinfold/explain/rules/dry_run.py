@@ -1,5 +1,4 @@
-"""Admits or resizes a pod on a copy of the node, for `pinfold explain`. `pinfold.explain.display.explanation` presents
-the result."""
+"""Admits or resizes a pod on a copy of the node, for `pinfold explain`. ../display/explanation.py presents the result."""
 
 from __future__ import annotations
 
@@ -54,6 +53,7 @@ from pinfold.reconcile.steps import Handlers
 from pinfold.reconcile.tokens.device_choice import (
     NO_INVENTORY,
     DeviceInventory,
+    Prediction,
     list_device_requests,
     predict_admission,
 )
@@ -232,74 +232,35 @@ def _try_new_pod(
     if not pod.uid or template is not None:
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
-    amounts, inventory = PodAmounts(), node.inventory
     is_workload = template is not None and template.kind != "Pod"
-    needs_kubelet = is_workload or bool(list_device_requests(pod, inventory))
+    needs_kubelet = is_workload or bool(list_device_requests(pod, node.inventory))
+    inventory = node.inventory
     if replaced_pod is not None:  # its devices become free
         inventory = DeviceInventory.of(
             replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)), state
         )
-    admit = partial(
-        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not needs_kubelet
+    predicted, verdict, derivation = _admit_new_pod(
+        replace(node, state=state, inventory=inventory), pod, needs_kubelet=needs_kubelet
     )
-    predicted = predict_admission(managers, state, pod, inventory, admit)
-    verdict, held_devices = predicted.verdict, predicted.devices
-    if not verdict.admitted and not predicted.is_rejected_by_kubelet:
-        search = partial(advised, managers, capacity, state, pod, verdict, held_devices, amounts, hugepages=hugepages)
-        verdict = contain_search_errors(verdict, search)
     notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
-    if node.is_paused:
-        verdict = reject_if_exclusive(verdict, pod)
-    derivation = _analyze_admission(
-        managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
-    )
-    preferences = valid_preferences(pod)
-    names_numa_node = preferences.names_numa_node
-    if preferences and capacity.has_kubelet and not needs_kubelet:
-        directory = "the agent's manifest directory"
-        if names_numa_node:
-            notes.append(f"a pod can choose its NUMA node only in {directory}, and not through a kubelet")
-        elif not count_exclusive_cpus(managers, pod):
-            notes.append(f"this is the result in {directory}; through a kubelet, its preferences are ignored")
-    # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
-    if predicted.is_rejected_by_kubelet or (names_numa_node and needs_kubelet):
-        derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
-    if (
-        replaced_pod is not None
-        and not admitted_by_kubelet(replaced_pod.source)
-        and (mistakes := describe_misspelled_fields(desired))
-    ):
-        rule = "the running pod is not replaced if its new manifest has a misspelt field"
-        verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
-        derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+    if capacity.has_kubelet and not needs_kubelet:
+        notes += _note_preferences_beside_kubelet(managers, pod)
+    if replaced_pod is not None and not admitted_by_kubelet(replaced_pod.source):
+        verdict, derivation = _reject_if_misspelled(node, desired, verdict, derivation)
     queue = QueueFinding()
     if node.queues is not None and verdict.reason != INVALID_POD:
         queue = node.queues.check_new_pod(state, pod, has_room=verdict.admitted)
-    if (rejection := queue.rejection) is not None:
-        if not verdict.admitted:
-            notes.append(f"the node would also reject the pod: {verdict.reason}: {verdict.message}")
-        verdict = AdmissionResult(
-            False, node.state.grants, verdict.claims, rejection.reason, rejection.message, rejection.hint
-        )
-        derivation = _as_rejected(derivation, verdict, queue.rule)
-    if queue.wait.advice and not verdict.admitted:
-        verdict = replace(verdict, hint=queue.wait.advice)
-        derivation = replace(derivation, hint=queue.wait.advice, nearest=None)
+    if queue.rejection is not None and not verdict.admitted:
+        notes.append(f"the node would also reject the pod: {verdict.reason}: {verdict.message}")
+    verdict, derivation = _apply_queue_finding(node, queue, verdict, derivation)
     notes += queue.notes()
     notes += format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
     notes += _warn_about_memory_without_cpus(managers, verdict.grants, pod)
     if verdict.admitted:
         after = replace(state, grants=verdict.grants)
-        notes += _note_memory_group(describe_split(managers, after, PodRecord(pod), held_devices))
-    may_have_local_devices = node.unchecked_devices or (held_devices is not None and held_devices.containers)
-    if may_have_local_devices and verdict.admitted and not predicted.misaligned:  # otherwise it has the remedy already
-        notes += _warn_about_device_preferences(managers, pod, template)
-    if node.unchecked_devices:
-        notes.append(
-            f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
-            "and their NUMA nodes can change which CPUs the pod is allocated"
-        )
+        notes += _note_memory_group(describe_split(managers, after, PodRecord(pod), predicted.devices))
+    notes += _note_devices(node, pod, predicted, template, is_admitted=verdict.admitted)
     if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
         notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
     replicas = None
@@ -314,6 +275,85 @@ def _try_new_pod(
     named = pod if template is None else replace(pod, name=template.name)
     record = PodRecord(named, fingerprint=desired.fingerprint)
     return DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+
+
+def _admit_new_pod(
+    node: NodeSnapshot, pod: Pod, *, needs_kubelet: bool
+) -> tuple[Prediction, AdmissionResult, Derivation]:
+    """Admit a pod with the devices that the kubelet would choose. The verdict of a rejected pod has advice."""
+    managers, capacity, state, hugepages = node.managers, node.capacity, node.state, node.hugepages
+    amounts = PodAmounts()
+    admit = partial(
+        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not needs_kubelet
+    )
+    predicted = predict_admission(managers, state, pod, node.inventory, admit)
+    verdict, devices = predicted.verdict, predicted.devices
+    if not verdict.admitted and not predicted.is_rejected_by_kubelet:
+        search = partial(advised, managers, capacity, state, pod, verdict, devices, amounts, hugepages=hugepages)
+        verdict = contain_search_errors(verdict, search)
+    if node.is_paused:
+        verdict = reject_if_exclusive(verdict, pod)
+    derivation = _analyze_admission(
+        managers, capacity, state, pod, verdict, hugepages, devices, amounts, is_paused=node.is_paused
+    )
+    # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
+    if predicted.is_rejected_by_kubelet or (valid_preferences(pod).names_numa_node and needs_kubelet):
+        derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
+    return predicted, verdict, derivation
+
+
+def _note_preferences_beside_kubelet(managers: Managers, pod: Pod) -> list[str]:
+    """Say which of a pod's preferences would not count if a kubelet ran it."""
+    preferences, directory = valid_preferences(pod), "the agent's manifest directory"
+    if not preferences:
+        return []
+    if preferences.names_numa_node:
+        return [f"a pod can choose its NUMA node only in {directory}, and not through a kubelet"]
+    if not count_exclusive_cpus(managers, pod):
+        return [f"this is the result in {directory}; through a kubelet, its preferences are ignored"]
+    return []
+
+
+def _reject_if_misspelled(
+    node: NodeSnapshot, desired: DesiredPod, verdict: AdmissionResult, derivation: Derivation
+) -> tuple[AdmissionResult, Derivation]:
+    """Reject the new manifest of a running pod if it has a misspelled field."""
+    mistakes = describe_misspelled_fields(desired)
+    if not mistakes:
+        return verdict, derivation
+    rule = "the running pod is not replaced if its new manifest has a misspelt field"
+    verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
+    return verdict, replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+
+
+def _apply_queue_finding(
+    node: NodeSnapshot, queue: QueueFinding, verdict: AdmissionResult, derivation: Derivation
+) -> tuple[AdmissionResult, Derivation]:
+    """Let the queue's rejection and advice replace the node's."""
+    if (rejection := queue.rejection) is not None:
+        verdict = AdmissionResult(
+            False, node.state.grants, verdict.claims, rejection.reason, rejection.message, rejection.hint
+        )
+        derivation = _as_rejected(derivation, verdict, queue.rule)
+    if queue.wait.advice and not verdict.admitted:
+        verdict = replace(verdict, hint=queue.wait.advice)
+        derivation = replace(derivation, hint=queue.wait.advice, nearest=None)
+    return verdict, derivation
+
+
+def _note_devices(
+    node: NodeSnapshot, pod: Pod, predicted: Prediction, template: Template | None, *, is_admitted: bool
+) -> list[str]:
+    notes = []
+    may_have_local_devices = node.unchecked_devices or (predicted.devices is not None and predicted.devices.containers)
+    if may_have_local_devices and is_admitted and not predicted.misaligned:  # otherwise it has the remedy already
+        notes += _warn_about_device_preferences(node.managers, pod, template)
+    if node.unchecked_devices:
+        notes.append(
+            f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
+            "and their NUMA nodes can change which CPUs the pod is allocated"
+        )
+    return notes
 
 
 def _warn_about_memory_without_cpus(managers: Managers, grants: Grants, pod: Pod) -> list[str]:

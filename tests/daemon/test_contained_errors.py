@@ -150,11 +150,11 @@ def test_manifest_is_admitted_although_its_lint_fails(worker, monkeypatch, lint)
 @pytest.mark.parametrize(
     ("part", "name", "cpus"),
     [
-        ("explain.rules.admission:lint_pod", "new", 1),
-        ("explain.rules.admission:lint_pod", "db", 2),
-        ("explain.rules.admission:advised", "new", 99),
-        ("explain.rules.details:find_smaller_request", "new", 99),
-        ("explain.rules.remedies:RemedyFinder", "db", 2),
+        ("explain.rules.dry_run:lint_pod", "new", 1),
+        ("explain.rules.dry_run:lint_pod", "db", 2),
+        ("explain.rules.dry_run:advised", "new", 99),
+        ("explain.rules.derivation:find_smaller_request", "new", 99),
+        ("explain.rules.resize_remedies:RemedyFinder", "db", 2),
     ],
 )
 def test_preview_of_a_pin_has_its_verdict_although_advice_fails(worker, monkeypatch, part, name, cpus):

@@ -31,7 +31,7 @@ PURE_PATHS = (
     *("checkpoints/repair/", "explain/snapshot.py", "occupancy/annotations/", "occupancy/cluster/"),
     *("podresources/encoding.py", "podresources/values.py", "podresources/view.py"),
     *("parts/queues/accounting/", "parts/queues/host/", "parts/queues/simulator/", "parts/queues/values.py"),
-    *("tools/doctor/redaction.py", "tools/migration/timing.py", "tools/replay/"),
+    *("tools/support_bundle/redaction.py", "tools/migration/timing.py", "tools/replay/"),
 )
 
 # The features in daemon/, and the only other modules there that may import them. The loop uses their hooks.

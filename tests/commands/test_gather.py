@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from pinfold.checkpoints.formats.state import decode
-from pinfold.tools.doctor.support_archive import SupportArchive
+from pinfold.tools.support_bundle.archive import SupportArchive
 from pinfold.topology.sysfs.capture import open_sysroot
 from pinfold.topology.sysfs.files import MAX_FILE_BYTES
 from pinfold.topology.sysfs.reader import read_topology

@@ -12,7 +12,7 @@ from pinfold.checkpoints.store import StateStore, StateWriteError
 from pinfold.errors import AgentError
 from pinfold.occupancy.delivery.spool import ReportSpool, ReportSpoolError
 from pinfold.parts.queues.accountant.store import AccountantStore, StoreError
-from pinfold.tools.doctor.support_archive import SupportArchive, is_support_archive
+from pinfold.tools.support_bundle.archive import SupportArchive, is_support_archive
 from tests.harness.states import small_state
 from tests.parts.queues.accountant.clusters import report
 

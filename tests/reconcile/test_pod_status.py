@@ -11,7 +11,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.policies.resize.state import as_status, effective_container_requests, effective_requests
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness import nodes
 from tests.harness.pods import sized, spelt
 from tests.policies.cpu_machines import regular

@@ -37,8 +37,8 @@ from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.file_types import exists
 from pinfold.support.output import print_line
 from pinfold.support.process.own_pod import own_pod_name
-from pinfold.tools.doctor.redaction import Redaction
-from pinfold.tools.doctor.support_archive import CONFIG, DECISIONS, SupportArchive
+from pinfold.tools.support_bundle.archive import CONFIG, DECISIONS, SupportArchive
+from pinfold.tools.support_bundle.redaction import Redaction
 from pinfold.topology.display.encoding import render_json
 from pinfold.topology.sysfs.capture import capture_topology_files
 from pinfold.topology.sysfs.reader import read_topology

@@ -16,9 +16,9 @@ import click
 from pinfold.errors import BadInputError
 from pinfold.model.text.plurals import format_count
 from pinfold.support.output import print_document, print_line
-from pinfold.tools.doctor.support_archive import is_support_archive, open_decision_log
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import MAX_LINE_BYTES, Context, answers
+from pinfold.tools.support_bundle.archive import is_support_archive, open_decision_log
 
 
 def _read_record_lines(name: str) -> Iterator[str]:

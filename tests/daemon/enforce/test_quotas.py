@@ -15,7 +15,7 @@ from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.formats.pod_messages import decode_pod_message
 from pinfold.policies.pods.cpu_limits import has_claimed_cpu
 from pinfold.proto import core_v1_pb2
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.daemon.scripted_node import Node
 from tests.harness.state_managers import T8
 from tests.policies.nodes import managers

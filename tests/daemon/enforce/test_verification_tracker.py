@@ -18,7 +18,7 @@ from pinfold.startup.backends import build_no_op_enforcement
 from pinfold.status.display.page.status_page import PageContent, render_body
 from pinfold.status.formats.node_messages import node_message, pod_message
 from pinfold.tools.doctor.node_requirements import Severity, check_container_enforcement
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.daemon.scripted_node import Node
 from tests.harness.state_managers import rules
 

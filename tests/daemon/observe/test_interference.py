@@ -12,7 +12,7 @@ from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.status.page_routes import StatusPage
 from pinfold.support.servers.routes import Request
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from pinfold.topology.sysfs.reader import read_topology
 from tests.daemon.metered_node import MeteredNode, metered
 from tests.harness.agents import TWO_SOCKETS, pod_text, running

@@ -12,7 +12,7 @@ from pinfold.commands.cli import main
 from pinfold.explain.rules.resize_remedies import LAST_RESORT, RemedyFinder
 from pinfold.model.devices import NodeDevices
 from pinfold.policies.managers import start
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.agents import pod_text, running
 from tests.harness.start_gate import gated
 from tests.harness.state_managers import rules

@@ -19,7 +19,7 @@ from pinfold.parts.teams.evictions_file import EvictionsFile
 from pinfold.parts.teams.rules.reclaim import decide_evictions
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial
 from pinfold.reconcile.observation import Observation
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.parts.teams.queued_host import LABEL, QueuedHost, queue
 
 MARKED = "preemptible"

@@ -18,7 +18,7 @@ from pinfold.parts.queues.values import PodGroup
 from pinfold.parts.teams.rules.unit_graph import StartPlan, StopPlan
 from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.policies.pods.host_workloads import may_be_evicted
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 
 

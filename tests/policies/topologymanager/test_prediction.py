@@ -17,7 +17,7 @@ from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.pods.metadata import with_decision_metadata
 from pinfold.policies.topologymanager.devices import device_hints
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.nodes import node
 from tests.policies.cpu_machines import regular
 from tests.policies.nodes import pod

@@ -17,7 +17,7 @@ from pinfold.policies.grants import fresh
 from pinfold.reconcile.devices import DEVICES_AWAITED
 from pinfold.reconcile.observation import Decision, DecisionKind
 from pinfold.reconcile.records.decisions import can_follow, decision_record
-from pinfold.tools.doctor.redaction import Redaction
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized
 from tests.policies.cpu_machines import regular

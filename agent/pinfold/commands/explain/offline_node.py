@@ -22,7 +22,7 @@ from pinfold.model.state import EMPTY_STATE
 from pinfold.policies.grants import refit
 from pinfold.policies.managers import start
 from pinfold.support.output import print_line
-from pinfold.tools.doctor.support_archive import CONFIG, SupportArchiveError, is_support_archive, read_member
+from pinfold.tools.support_bundle.archive import CONFIG, SupportArchiveError, is_support_archive, read_member
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.capture import open_sample_machine, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology

@@ -12,7 +12,7 @@ from hypothesis import given
 from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerStatus, Pod, PodCondition, PodStatus
 from pinfold.model.state import Affinity, PodProblem, PodRecord, Resize, State
-from pinfold.tools.doctor.redaction import REDACTED, Redaction
+from pinfold.tools.support_bundle.redaction import REDACTED, Redaction
 from tests.harness.pods import guaranteed
 from tests.harness.states import EPOCH, states
 

@@ -1,4 +1,4 @@
-"""Prints the branch coverage of each pure (I/O-free) package, and exits with status 1 if it is below the threshold.
+"""Prints the branch coverage of the pure packages of each subject, and exits with status 1 if it is below the threshold.
 
     .venv/bin/python -m tests.harness.rooms_coverage [--bound 95] [--keep FILE]
 
@@ -18,8 +18,12 @@ import coverage
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-ROOMS = ("model", "policy", "formats", "queues", "replay")
-TESTS = (*ROOMS, "accountant", "commands", "serve")
+SOURCE = ROOT / "agent/pinfold"
+ROOMS = (
+    *("model", "policies", "reconcile", "tools/replay"),
+    *("parts/queues/accounting", "parts/queues/host", "parts/queues/simulator"),
+    *sorted(str(path.relative_to(SOURCE)) for name in ("rules", "formats") for path in SOURCE.rglob(name)),
+)
 LISTED_BELOW = 90.0  # percent; modules below this are listed
 
 
@@ -43,24 +47,24 @@ def by_module(measured: coverage.Coverage) -> dict[str, Covered]:
     found = {}
     for path in sorted(measured.get_data().measured_files()):
         exits = measured.branch_stats(path)
-        name = str(Path(path).relative_to(ROOT))
+        name = str(Path(path).relative_to(SOURCE))
         found[name] = Covered(sum(of for of, _ in exits.values()), sum(taken for _, taken in exits.values()))
     return found
 
 
 def by_room(modules: Mapping[str, Covered]) -> dict[str, Covered]:
-    """Return the branch coverage by package."""
+    """Return the branch coverage by subject."""
     rooms: dict[str, Covered] = collections.defaultdict(lambda: Covered(0, 0))
     for name, covered in modules.items():
-        rooms[name.split("/")[1]] += covered
+        rooms[name.split("/")[0]] += covered
     return dict(rooms)
 
 
 def table(rooms: Mapping[str, Covered], modules: Mapping[str, Covered], bound: float) -> str:
-    lines = [f"{'room':10} {'branches':>8} {'taken':>8} {'percent':>8}"]
+    lines = [f"{'subject':12} {'branches':>8} {'taken':>8} {'percent':>8}"]
     for name, of in rooms.items():
         low = "" if of.percent >= bound else f"  below {bound:g}"
-        lines.append(f"{name:10} {of.branches:8} {of.taken:8} {of.percent:8.1f}{low}")
+        lines.append(f"{name:12} {of.branches:8} {of.taken:8} {of.percent:8.1f}{low}")
     low_modules = {name: of for name, of in modules.items() if of.percent < LISTED_BELOW}
     lines += [
         f"  {of.percent:5.1f} {name}" for name, of in sorted(low_modules.items(), key=lambda each: each[1].percent)
@@ -70,7 +74,7 @@ def table(rooms: Mapping[str, Covered], modules: Mapping[str, Covered], bound: f
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--bound", type=float, default=95.0, help="percent of the branches of each room")
+    parser.add_argument("--bound", type=float, default=95.0, help="percent of the branches of each subject")
     parser.add_argument(
         "--keep", type=Path, help="keep the data in this file, for `coverage report -m` or `coverage html`"
     )
@@ -78,11 +82,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     measured = coverage.Coverage(
         data_file=None if chosen.keep is None else str(chosen.keep),
         branch=True,
-        source=[str(ROOT / "agent" / room) for room in ROOMS],
+        source=[str(SOURCE / room) for room in ROOMS],
     )
     measured.start()
-    tests = [str(ROOT / "tests" / room) for room in TESTS]
-    status = pytest.main(["-q", "-m", "not shared and not real", "-p", "no:cacheprovider", *tests])
+    status = pytest.main(["-q", "-m", "not shared and not real", "-p", "no:cacheprovider", str(ROOT / "tests")])
     measured.stop()
     if chosen.keep is not None:
         measured.save()

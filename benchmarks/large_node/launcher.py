@@ -1,12 +1,14 @@
 """Runs `pinfold` with its system calls redirected to the simulated kernel, and records what it reads of the host.
 
 Only functions of `os` are replaced, so that every release runs unchanged and is measured in the same way.
+The first argument is the package to run, and the others are its own.
 """
 
 from __future__ import annotations
 
 import os
 import runpy
+import sys
 from functools import lru_cache
 from typing import Any
 
@@ -72,7 +74,7 @@ def main() -> None:
     vars(os).update(open=_open, write=_write, mkdir=_mkdir, sched_getaffinity=_get_affinity)
     if preload := os.environ.get(PRELOAD_VARIABLE):
         runpy.run_path(preload)
-    runpy.run_module("agent", run_name="__main__")
+    runpy.run_module(sys.argv.pop(1), run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -33,6 +33,7 @@ from pinfold.daemon.control.client import CONTROL_SOCKET
 from tests.harness.files import write_files
 from tests.harness.waiting import wait_until
 from tests.podresources.kubelets import serving
+from tests.release.earlier import find_package
 from tests.support.kube.servers import certificate, served
 
 _SERVICE_ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
@@ -87,7 +88,8 @@ def running_kubelet(options: Options, pods: Iterable[Pod]) -> Iterator[tuple[Kub
     write_files(_SERVICE_ACCOUNT, {"token": "token", "namespace": "kube-system", "ca.crt": tls[0].read_text()})
     _POD_RESOURCES.parent.mkdir(parents=True)
     _PACKAGES.mkdir()
-    (_PACKAGES / "agent").symlink_to(options.source / "agent")  # the source's own `benchmarks` must stay hidden
+    package = find_package(options.source)
+    (_PACKAGES / package.name).symlink_to(package)  # the source's own `benchmarks` must stay hidden
     with ExitStack() as stack:
         stack.enter_context(Systemd(list_services(size), size.systemd_call_seconds).listening())
         stack.enter_context(runtime.serving())
@@ -128,8 +130,9 @@ def _start_agent(options: Options, url: str, log: Path) -> subprocess.Popen[byte
         launcher.PRELOAD_VARIABLE: str(options.preload or ""),
         **options.environment,
     }
-    module = launcher.__name__ if options.uses_launcher else "agent"
-    command = [sys.executable, "-P", "-m", module, "run", "--config", str(CONFIG)]
+    package = find_package(options.source).name
+    program = [launcher.__name__, package] if options.uses_launcher else [package]
+    command = [sys.executable, "-P", "-m", *program, "run", "--config", str(CONFIG)]
     with log.open("ab") as file:
         return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
 

@@ -85,7 +85,7 @@ class Phase(StrEnum):
 class Options:
     """The inputs of one run.
 
-    source: the directory that contains the package `agent`.
+    source: the source tree whose agent runs.
     wait_seconds: replaces the default of `enforcement.nri.waitSeconds`.
     preload: a Python file to run in the agent's process before the agent, such as a profiler.
     environment: more variables for the agent.

@@ -30,7 +30,7 @@ Figures = dict[str, list[float]]
 def rows(scale: Scale) -> Iterator[Row]:
     large, small = Fleet(scale.pick(5000, 20)), Fleet(scale.pick(200, 10))
     with tempfile.TemporaryDirectory() as name:
-        old = checkout(Path(name) / "baseline", "agent", "pinfold")
+        old = checkout(Path(name) / "baseline", "agent")
         few = measure(ROOT, small, scale)
         now, before = (measure(tree, large, scale) for tree in (ROOT, old))
 

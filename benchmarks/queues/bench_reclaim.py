@@ -16,7 +16,7 @@ from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.harness.row import Reference, Row, Target
-from tests.release.earlier import PREVIOUS
+from tests.release.earlier import PREVIOUS, find_import_root
 
 _SEARCH_MS = 500.0
 _NEW_POD_MS = 300.0
@@ -44,7 +44,7 @@ def rows(scale: Scale) -> Iterator[Row]:
 
 def _probe(tree: Path, arguments: list[str]) -> dict[str, Figure]:
     command = [sys.executable, "-m", "benchmarks.queues.reclaim_probe", *arguments]
-    environment = {**os.environ, "PYTHONPATH": str(tree)}
+    environment = {**os.environ, "PYTHONPATH": str(find_import_root(tree))}
     done = subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
         raise WrongResultError(f"the probe failed in {tree}: {done.stderr[-2000:]}")

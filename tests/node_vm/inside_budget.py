@@ -99,6 +99,10 @@ def restart_agent(side):
     if side == BASELINE:
         text = text.replace("PYTHONPATH=", f"PYTHONPATH={PREVIOUS_TREE}:")
     program.write_text(text)
+    from pinfold import __version__  # importable only after `run_steps` has started
+
+    version = sh("pinfold", "--version")["said"].split()[1]
+    assert (version == __version__) == (side != BASELINE), f"{side} runs {version}"
     sh("systemctl", "restart", "pinfold")
 
 

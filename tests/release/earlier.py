@@ -37,9 +37,14 @@ def extract_release(version: str, directory: Path, *paths: str) -> Path:
     return directory
 
 
+def find_package(tree: Path) -> Path:
+    """Return the package of a source tree whose name `python -m` runs. Up to 0.9.0, that is `agent`."""
+    return tree / "agent/pinfold" if (tree / "agent/pinfold").is_dir() else tree / "agent"
+
+
 def find_import_root(tree: Path) -> Path:
-    """Return the directory from which Python imports the packages of a source tree. Up to 0.9.0, that is its root."""
-    return tree / "agent" if (tree / "agent/pinfold").is_dir() else tree
+    """Return the directory from which Python imports the packages of a source tree."""
+    return find_package(tree).parent
 
 
 def pack_release(version: str, directory: Path) -> Path:

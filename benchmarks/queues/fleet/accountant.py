@@ -22,6 +22,7 @@ from tests.harness.certificates import make_ca, make_pair
 from tests.harness.ports import reserve_port
 from tests.parts.queues.accountant.api_server import APIServer, token
 from tests.parts.queues.accountant.clusters import post, review, trusting
+from tests.release.earlier import find_import_root, find_package
 
 _TIMEOUT_SECONDS = 1800.0
 
@@ -63,7 +64,8 @@ class Accountant:
         """Start the accountant, and enter the block once it is ready."""
         config = self._directory / f"{self._api_port}.json"
         config.write_text(json.dumps({"sources": {"apiserver": {"url": self.api.part.url}}, "queues": self._section()}))
-        with self._python(self._tree, "pinfold", "queues", "serve", "--config", str(config), log=True) as process:
+        package = find_package(self._tree).name
+        with self._python(self._tree, package, "queues", "serve", "--config", str(config), log=True) as process:
             self._pid, end = process.pid, time.monotonic() + _TIMEOUT_SECONDS
             while not self._is_ready():
                 if process.poll() is not None or time.monotonic() > end:
@@ -162,7 +164,7 @@ class Accountant:
             subprocess.Popen(
                 [sys.executable, "-m", *arguments],
                 cwd=tree,
-                env={**os.environ, "PYTHONPATH": str(ROOT)},
+                env={**os.environ, "PYTHONPATH": str(find_import_root(tree))},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=file if log else None,

@@ -324,7 +324,7 @@ CHECKS = {
             "agent/pinfold/daemon/enforce/host_isolation.py",
             "agent/pinfold/daemon/pins/confined_units.py",
             "agent/pinfold/enforcement/affinities.py",
-            "agent/pinfold/enforcement/cgroups/threads.py",
+            "agent/pinfold/enforcement/cgroups/thread_writer.py",
             "agent/pinfold/enforcement/rules/requested_affinity.py",
             "agent/pinfold/isolation/",
             "agent/pinfold/pins/unit",

@@ -1,7 +1,7 @@
 """Builds the agent from its configuration, starts its components in order, and shuts them down.
 
-Optional components are imported lazily, so disabled ones are never loaded. The modules `servers`, `report`,
-`source_settings` and `backends` do the same.
+Optional components are imported lazily, so disabled ones are never loaded. The modules `servers`, `reports` and
+`backends` do the same.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
@@ -39,7 +39,7 @@ from pinfold.config.resolve.sources import node_name
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.state import NodeRules, Snapshot, StateManager
 from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator, runs_in_installed_unit
-from pinfold.daemon.enforce.memory_holder import start_memory_holder
+from pinfold.daemon.enforce.memory_holder import MemoryHolder, start_memory_holder
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.features import Feature
 from pinfold.daemon.gate.late_starts import start_restart_worker
@@ -56,6 +56,7 @@ from pinfold.daemon.pins.exec_kills import ExecKillWatch
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.daemon.publish.decision_log import DecisionLog
 from pinfold.daemon.publish.publisher import Publisher
+from pinfold.daemon.publish.reporter import RemoteSink, Reporter
 from pinfold.daemon.publish.taint_readiness import StartupTaint
 from pinfold.daemon.release_cleanup import (
     CgroupAccess,
@@ -98,10 +99,69 @@ from pinfold.support.servers.sockets import check_sockets_not_in_use
 from pinfold.topology.sysfs.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 
 if TYPE_CHECKING:
+    from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler
     from pinfold.daemon.gate.plugin import StartGate
+    from pinfold.daemon.publish.event_writer import EventWriter
     from pinfold.parts.queues.accountant.server import QueueServer
+    from pinfold.pods.sources.source import PodSourceRunner
+    from pinfold.reconcile.events import PodEvent
 
 _log = logging.getLogger("pinfold")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Core:
+    """What every other component is built from. `stack` stops the components in the reverse order of their start."""
+
+    config: Config
+    stack: ExitStack
+    inbox: Inbox
+    counters: Counters
+    health_checks: HealthChecks
+    serving_loop: ServingLoop
+    kubelet_at_start: Kubelet
+    watch: KubeletWatch
+    version: NodeVersion
+    files: ConfigWatch
+    feeds: Sequence[PodSourceRunner]
+    sources: PodSources
+    state_manager: StateManager
+    enforcement: Enforcement
+    observe_only: bool  # the kubelet's own CPU or Memory Manager is enabled
+    enforces: bool  # False if `observe_only`, or if a newer pinfold wrote the state
+
+    def get_snapshot(self) -> Snapshot:
+        return self.state_manager.snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class _Enforcers:
+    """The components that act on the node beside the passes over the cgroups."""
+
+    memory_holder: MemoryHolder | None
+    host: HostIsolation
+    units: ConfinedUnits
+    gate: StartGate | None
+    restart_endpoint: str  # empty if this agent may not restart containers
+
+    def get_starting_pods(self) -> frozenset[str]:
+        return self.gate.reported.created if self.gate is not None else frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class _Publishers:
+    """The components through which other programs learn about the node."""
+
+    taint: StartupTaint
+    servers: AgentServers
+    queues: QueueServer | None
+    events: EventWriter | None
+    senders: Sequence[RemoteSink]
+    reporter: Reporter
+
+    def announce(self, event: PodEvent) -> None:
+        if self.events is not None:
+            self.events.enqueue(event)
 
 
 def run(
@@ -112,15 +172,33 @@ def run(
     path, flags: the configuration file and command-line flags, which are read again on reload.
     on_started: called once all sockets are listening.
     """
-    config, inbox = loaded.config, Inbox()
+    inbox = Inbox()
     sys.setswitchinterval(SWITCH_SECONDS)
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
     signal.signal(signal.SIGHUP, lambda *_: inbox.notify(ChangedInput.CONFIGURATION))
-    found = (
-        discover_kubelet(config)
-        if inherits_kubelet_settings(config) or config.enforcement.backend_traits.enforces_allocations
-        else Kubelet(Path())
-    )
+    with ExitStack() as stack:
+        core = _build_core(loaded, path, flags, inbox, stack)
+        enforcers = _build_enforcers(core)
+        publishers = _build_publishers(core, enforcers.gate)
+        evictions = _start_evictions(core, publishers)
+        features = tuple(_start_features(core, enforcers, publishers, evictions))
+        inputs = _build_loop_inputs(core, enforcers, publishers.servers)
+        outputs = _build_loop_outputs(core, enforcers, publishers, evictions)
+        daemon = Daemon(inbox, core.state_manager, core.enforcement, inputs, outputs, features)
+        _start_threads(core, enforcers.gate, publishers, daemon)
+        _log_started(core.config, core.state_manager.rules)
+        on_started()
+        daemon.run()
+    log_event(_log, logging.INFO, "stopped; all pins stay")
+
+
+def _build_core(
+    loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], inbox: Inbox, stack: ExitStack
+) -> _Core:
+    """Find the kubelet, build the pod sources, load the saved state, and open the enforcement backend."""
+    config = loaded.config
+    needs_kubelet = inherits_kubelet_settings(config) or config.enforcement.backend_traits.enforces_allocations
+    found = discover_kubelet(config) if needs_kubelet else Kubelet(Path())
     check_state_owner(config, lambda: found)
 
     def on_kubelet_changed() -> None:
@@ -136,172 +214,231 @@ def run(
     watch = KubeletWatch(config, found, on_kubelet_changed)
     version = NodeVersion(config, partial(inbox.notify, ChangedInput.MACHINE))
     files = ConfigWatch(loaded, path, flags, lambda each: version.apply(apply_kubelet_defaults(each, watch.kubelet)))
-    rules = files.rules
     counters, health_checks = Counters(), HealthChecks()
-    with ExitStack() as stack:
-        loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_connection_limits(config))))
-        on_cgroups_changed = partial(inbox.notify, ChangedInput.CGROUPS)
-        feeds, backend = build_sources_and_backend(config, loop, stack, on_cgroups_changed, lambda: watch.kubelet)
-        _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
-        sources = PodSources(feeds, health_checks, on_recovered=on_source_recovered)
-        # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
-        store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
-        # check before any write: an agent that cannot serve must not touch another agent's pods
-        check_sockets_not_in_use(access.path for access in configured_sockets(config))
-        check_ports(config)
-        if not backend.conflicts:
-            record_start(config)
-        observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
-        state_manager = load_saved_state(
-            store, rules.rules, observe_write, BoundedCalls(on_late_completion=inbox.notify)
-        )
+    loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_connection_limits(config))))
+    on_cgroups_changed = partial(inbox.notify, ChangedInput.CGROUPS)
+    feeds, backend = build_sources_and_backend(config, loop, stack, on_cgroups_changed, lambda: watch.kubelet)
+    _log_warnings(with_kubelet_defaults(loaded, found), backend, files.rules.rules, found)
+    sources = PodSources(feeds, health_checks, on_recovered=on_source_recovered)
+    observe_only = bool(backend.conflicts)
+    state_manager = _load_state(config, files.rules.rules, counters, inbox, stack, observe_only=observe_only)
+    enforces = state_manager.frozen is None and not observe_only
+    return _Core(
+        config=config,
+        stack=stack,
+        inbox=inbox,
+        counters=counters,
+        health_checks=health_checks,
+        serving_loop=loop,
+        kubelet_at_start=found,
+        watch=watch,
+        version=version,
+        files=files,
+        feeds=feeds,
+        sources=sources,
+        state_manager=state_manager,
+        enforcement=backend.open() if enforces else _build_observe_only_backend(backend, health_checks),
+        observe_only=observe_only,
+        enforces=enforces,
+    )
 
-        def get_snapshot() -> Snapshot:
-            return state_manager.snapshot
 
-        enforces = state_manager.frozen is None and not backend.conflicts
-        enforcement = backend.open() if enforces else _build_observe_only_backend(backend, health_checks)
-        memory_holder = start_memory_holder(config, enforcement, KernelCgroupFiles(), stack)
-        host, units = _build_host_isolation(config, enforcement, watch, stack)
-        gate = (
-            build_start_gate(config, state_manager, counters, inbox, sources, enforcement, host)
-            if enforces and is_start_gate_enabled(config)
-            else None
-        )
-        if gate is not None and memory_holder is not None:
+def _load_state(
+    config: Config, rules: NodeRules, counters: Counters, inbox: Inbox, stack: ExitStack, *, observe_only: bool
+) -> StateManager:
+    """Open the state directory, check that the agent's addresses are free, and load the saved state."""
+    # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
+    store = stack.enter_context(StateStore(Path(config.state.directory), read_only=observe_only))
+    # check before any write: an agent that cannot serve must not touch another agent's pods
+    check_sockets_not_in_use(access.path for access in configured_sockets(config))
+    check_ports(config)
+    if not observe_only:
+        record_start(config)
+    observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
+    return load_saved_state(store, rules, observe_write, BoundedCalls(on_late_completion=inbox.notify))
+
+
+def _build_enforcers(core: _Core) -> _Enforcers:
+    config, enforcement = core.config, core.enforcement
+    memory_holder = start_memory_holder(config, enforcement, KernelCgroupFiles(), core.stack)
+    host, units = _build_host_isolation(config, enforcement, core.watch, core.stack)
+    gate, restart_endpoint = None, ""
+    if core.enforces and is_start_gate_enabled(config):
+        gate = build_start_gate(config, core.state_manager, core.counters, core.inbox, core.sources, enforcement, host)
+        if memory_holder is not None:
             gate.check_updates(memory_holder.check_update)
-        taint = StartupTaint(config, get_snapshot, health_checks, gate, inbox.notify)
-        serving = AgentServers(
-            config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet, taint.is_present
+        restart_endpoint = _find_restart_endpoint(config, core.kubelet_at_start, core.state_manager)
+    return _Enforcers(memory_holder, host, units, gate, restart_endpoint)
+
+
+def _build_publishers(core: _Core, gate: StartGate | None) -> _Publishers:
+    config, inbox, counters, health_checks = core.config, core.inbox, core.counters, core.health_checks
+    taint = StartupTaint(config, core.get_snapshot, health_checks, gate, inbox.notify)
+    servers = AgentServers(
+        config,
+        core.serving_loop,
+        core.get_snapshot,
+        counters,
+        health_checks,
+        inbox,
+        gate,
+        lambda: core.watch.kubelet,
+        taint.is_present,
+    )
+    queues = _start_queue_server(config, core.serving_loop, core.get_snapshot, servers.views, inbox, core.stack)
+    events = None if core.observe_only else start_event_writer(config, core.stack)
+    senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
+    show_pods_to_writer(core.feeds, senders)
+    reporter = build_reporter(config, counters, senders, queues, inbox.notify)
+    core.stack.callback(_withdraw_annotations_if_released, config, core.state_manager)  # once the senders have stopped
+    return _Publishers(taint, servers, queues, events, senders, reporter)
+
+
+def _start_evictions(core: _Core, publishers: _Publishers) -> EvictionScheduler | None:
+    """Start the eviction of Kubernetes pods that lack their exclusive resources, if it is configured."""
+    if not core.enforces or core.config.enforcement.eviction is None:
+        return None
+    from pinfold.daemon.evictions.unplaced_pods import start_evictions
+
+    return start_evictions(
+        core.config,
+        core.state_manager,
+        core.counters,
+        publishers.announce,
+        core.inbox.notify,
+        core.health_checks.is_ready,
+        core.stack,
+    )
+
+
+def _start_features(
+    core: _Core, enforcers: _Enforcers, publishers: _Publishers, evictions: EvictionScheduler | None
+) -> Iterator[Feature]:
+    """Yield the configured features, in the order in which the loop calls them."""
+    config, state_manager, stack = core.config, core.state_manager, core.stack
+    if config.sources.has_kubelet_source:
+        from pinfold.daemon.enforce.sandbox_updater import start_sandbox_updater
+        from pinfold.daemon.observe.claim_watch import ClaimWatch
+
+        claims = ClaimWatch(config, core.inbox.notify, enforcers.get_starting_pods)
+        stack.callback(claims.stop)
+        yield claims
+        on_cgroups_changed = partial(core.inbox.notify, ChangedInput.CGROUPS)
+        if core.enforces and (sandboxes := start_sandbox_updater(config.enforcement, on_cgroups_changed, stack)):
+            yield sandboxes
+    if enforcers.memory_holder is not None:
+        yield enforcers.memory_holder
+    if evictions is not None:
+        yield evictions
+    yield publishers.servers.tokens
+    yield PinWatch(state_manager, core.enforcement)
+    yield ExecKillWatch(core.enforcement)
+    access = None
+    if state_manager.rules.options.has_accountant:
+        from pinfold.parts.teams.accountant_connection import build_queue_access
+
+        access = build_queue_access(
+            config,
+            publishers.queues,
+            publishers.senders,
+            publishers.reporter,
+            state_manager,
+            is_read_only=core.observe_only,
         )
-        queues = _start_queue_server(config, loop, get_snapshot, serving.views, inbox, stack)
-        events = None if backend.conflicts else start_event_writer(config, stack)
-        announce = events.enqueue if events is not None else lambda event: None
-        restart_endpoint = _find_restart_endpoint(config, found, state_manager) if gate is not None else ""
-        senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
-        show_pods_to_writer(feeds, senders)
-        reporter = build_reporter(config, counters, senders, queues, inbox.notify)
-        stack.callback(_withdraw_annotations_if_released, config, state_manager)  # once the senders have stopped
+        yield access
+    if core.enforces and (config.queues.reclaim or _has_saved_evictions(state_manager.directory)):
+        from pinfold.parts.teams.reclaim import HostReclaim
 
-        def get_starting_pods() -> frozenset[str]:
-            return gate.reported.created if gate is not None else frozenset()
+        yield HostReclaim(state_manager, core.enforcement, core.counters, access)
 
-        def complete_release(state: State) -> Sequence[str]:
-            if not (enforces and config.sources.has_kubelet_source):
-                return ()
-            still_held = memory_holder.lift_all() if memory_holder is not None else ()
-            with connect_to_runtime(config, watch.kubelet) as runtime:
-                return [*still_held, *widen_stored_cpusets(config, state, runtime, CgroupAccess())]
 
-        evictions = None
-        if enforces and config.enforcement.eviction is not None:
-            from pinfold.daemon.evictions.unplaced_pods import start_evictions
+def _build_loop_inputs(core: _Core, enforcers: _Enforcers, servers: AgentServers) -> LoopInputs:
+    config = core.config
+    return LoopInputs(
+        sources=core.sources,
+        rules=core.files.rules,
+        check_config=core.files.check,
+        devices=_build_device_watch(config, core.state_manager, servers, core.watch, enforcers.get_starting_pods),
+        gate=enforcers.gate,
+        units=enforcers.units if core.enforcement.hierarchy is not None else None,
+        meter=InterferenceMeter(core.enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
+    )
 
-            evictions = start_evictions(
-                config, state_manager, counters, announce, inbox.notify, health_checks.is_ready, stack
-            )
 
-        def describe_replacement(record: PodRecord) -> str:
-            if evictions is None:
-                return describe_replacement_without_eviction(record)
-            return evictions.describe(record.pod.uid)
+def _build_loop_outputs(
+    core: _Core, enforcers: _Enforcers, publishers: _Publishers, evictions: EvictionScheduler | None
+) -> LoopOutputs:
+    config, servers, endpoint = core.config, publishers.servers, enforcers.restart_endpoint
 
-        def start_features() -> Iterator[Feature]:
-            """Yield the configured features, in the order in which the loop calls them."""
-            if config.sources.has_kubelet_source:
-                from pinfold.daemon.enforce.sandbox_updater import start_sandbox_updater
-                from pinfold.daemon.observe.claim_watch import ClaimWatch
+    def describe_replacement(record: PodRecord) -> str:
+        if evictions is None:
+            return describe_replacement_without_eviction(record)
+        return evictions.describe(record.pod.uid)
 
-                claims = ClaimWatch(config, inbox.notify, get_starting_pods)
-                stack.callback(claims.stop)
-                yield claims
-                if enforces and (sandboxes := start_sandbox_updater(config.enforcement, on_cgroups_changed, stack)):
-                    yield sandboxes
-            if memory_holder is not None:
-                yield memory_holder
-            if evictions is not None:
-                yield evictions
-            yield serving.tokens
-            yield PinWatch(state_manager, enforcement)
-            yield ExecKillWatch(enforcement)
-            access = None
-            if state_manager.rules.options.has_accountant:
-                from pinfold.parts.teams.accountant_connection import build_queue_access
+    return LoopOutputs(
+        publisher=Publisher(
+            core.state_manager,
+            core.health_checks,
+            servers.views,
+            servers.resources.publish,
+            shape=_podresources_response_shape(config),
+            upstream=servers.devices,
+            reporter=publishers.reporter,
+            observe_only=core.observe_only,
+        ),
+        health_checks=core.health_checks,
+        counters=core.counters,
+        service=from_environment(),
+        kubelet_files=_build_kubelet_files_writer(config) if core.enforces else None,
+        decision_log=_build_decision_log(config),
+        announce=publishers.announce,
+        describe_replacement=describe_replacement,
+        host=enforcers.host if core.state_manager.frozen is None else None,
+        restart=start_restart_worker(endpoint, core.stack) if endpoint else None,
+        restarts_all=bool(config.enforcement.restartUnpinned),
+        after_release=partial(_complete_release, core, enforcers.memory_holder),
+        recreate_sockets=servers.recreate_sockets,
+        problem_sources={
+            "startup taint": publishers.taint.problems,
+            "servers": servers.problems,
+            "queue servers": publishers.queues.port_problems if publishers.queues is not None else tuple,
+            "reports": publishers.reporter.problems,
+            "events": publishers.events.problems if publishers.events is not None else tuple,
+            "configuration check": core.files.problems,
+        },
+        page=status_page_url(config),
+    )
 
-                access = build_queue_access(
-                    config, queues, senders, reporter, state_manager, is_read_only=bool(backend.conflicts)
-                )
-                yield access
-            if enforces and (config.queues.reclaim or _has_saved_evictions(state_manager.directory)):
-                from pinfold.parts.teams.reclaim import HostReclaim
 
-                yield HostReclaim(state_manager, enforcement, counters, access)
+def _start_threads(core: _Core, gate: StartGate | None, publishers: _Publishers, daemon: Daemon) -> None:
+    """Start the pod sources, the senders of reports, the servers and the start gate, in this order."""
+    config, stack = core.config, core.stack
+    core.version.start(stack, may_save=core.state_manager.frozen is None)
+    _connect_event_sources_to_inbox(core.inbox, core.sources, stack)
+    if inherits_kubelet_settings(config):
+        core.watch.worker.start()
+        stack.callback(core.watch.worker.stop)
+    for target in publishers.senders:
+        for worker in target.workers:
+            worker.start()
+            stack.callback(worker.stop)
+    publishers.servers.start(daemon, stack)
+    clear_failure(core.state_manager.directory)
+    if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop
+        gate.start()
+        stack.callback(gate.stop)
+    elif core.observe_only and is_start_gate_enabled(config):
+        _start_passive_plugin(config, stack)
+    publishers.taint.start(stack)
 
-        features = tuple(start_features())
-        inputs = LoopInputs(
-            sources=sources,
-            rules=rules,
-            check_config=files.check,
-            devices=_build_device_watch(config, state_manager, serving, watch, get_starting_pods),
-            gate=gate,
-            units=units if enforcement.hierarchy is not None else None,
-            meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
-        )
-        outputs = LoopOutputs(
-            publisher=Publisher(
-                state_manager,
-                health_checks,
-                serving.views,
-                serving.resources.publish,
-                shape=_podresources_response_shape(config),
-                upstream=serving.devices,
-                reporter=reporter,
-                observe_only=bool(backend.conflicts),
-            ),
-            health_checks=health_checks,
-            counters=counters,
-            service=from_environment(),
-            kubelet_files=_build_kubelet_files_writer(config) if enforces else None,
-            decision_log=_build_decision_log(config),
-            announce=announce,
-            describe_replacement=describe_replacement,
-            host=host if state_manager.frozen is None else None,
-            restart=start_restart_worker(restart_endpoint, stack) if restart_endpoint else None,
-            restarts_all=bool(config.enforcement.restartUnpinned),
-            after_release=complete_release,
-            recreate_sockets=serving.recreate_sockets,
-            problem_sources={
-                "startup taint": taint.problems,
-                "servers": serving.problems,
-                "queue servers": queues.port_problems if queues is not None else tuple,
-                "reports": reporter.problems,
-                "events": events.problems if events is not None else tuple,
-                "configuration check": files.problems,
-            },
-            page=status_page_url(config),
-        )
-        daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs, features)
-        version.start(stack, may_save=state_manager.frozen is None)
-        _connect_event_sources_to_inbox(inbox, sources, stack)
-        if inherits_kubelet_settings(config):
-            watch.worker.start()
-            stack.callback(watch.worker.stop)
-        for target in senders:
-            for worker in target.workers:
-                worker.start()
-                stack.callback(worker.stop)
-        serving.start(daemon, stack)
-        clear_failure(state_manager.directory)
-        if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop
-            gate.start()
-            stack.callback(gate.stop)
-        elif backend.conflicts and is_start_gate_enabled(config):
-            _start_passive_plugin(config, stack)
-        taint.start(stack)
-        _log_started(config, state_manager.rules)
-        on_started()
-        daemon.run()
-    log_event(_log, logging.INFO, "stopped; all pins stay")
+
+def _complete_release(core: _Core, memory_holder: MemoryHolder | None, state: State) -> Sequence[str]:
+    """Lift the memory holds and widen the stored cpusets of the kubelet's containers. Return the warnings."""
+    if not (core.enforces and core.config.sources.has_kubelet_source):
+        return ()
+    still_held = memory_holder.lift_all() if memory_holder is not None else ()
+    with connect_to_runtime(core.config, core.watch.kubelet) as runtime:
+        return [*still_held, *widen_stored_cpusets(core.config, state, runtime, CgroupAccess())]
 
 
 def _withdraw_annotations_if_released(config: Config, state_manager: StateManager) -> None:

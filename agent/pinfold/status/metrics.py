@@ -108,10 +108,14 @@ def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
 
 def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     """Yield the `pinfold_*` metrics that are computed from the snapshot, except those for interference."""
-    state = snapshot.state
-    grants, records = state.grants, state.pods.values()
-    phases = Counter(record.phase for record in records)
-    held = state.grants.cpu.held
+    yield from _agent_gauges(snapshot)
+    yield from _pod_gauges(snapshot)
+    yield from _connection_gauges(snapshot)
+    yield from _enforcement_metrics(snapshot)
+    yield from _allocation_gauges(snapshot)
+
+
+def _agent_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family(
         "pinfold_build_info",
         "Always 1. The version label contains the agent's version.",
@@ -123,8 +127,14 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family(
         "pinfold_state_generation",
         "Generation of the current state, which increases with every change.",
-        [({}, state.generation)],
+        [({}, snapshot.state.generation)],
     )
+
+
+def _pod_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
+    """Yield the numbers of pods, and of what is wrong with them."""
+    records = snapshot.state.pods.values()
+    phases = Counter(record.phase for record in records)
     yield build_gauge_family(
         "pinfold_pods",
         "Pods admitted to this node, by phase.",
@@ -166,6 +176,10 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         "Cgroups whose settings did not match their allocation at the last check.",
         [({}, snapshot.mispinned)],
     )
+
+
+def _connection_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
+    """Yield the gauges of the agent's clients, its sources, the runtime and the Node."""
     yield build_gauge_family(
         "pinfold_node_service_watchers", "Open watch streams of the node service.", [({}, snapshot.watchers)]
     )
@@ -177,6 +191,10 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family("pinfold_nri_connected", text, [({}, int(snapshot.nri_connected))])
     text = "1 if the agent's Node has the startup taint, which keeps new pods off it."
     yield build_gauge_family("pinfold_startup_taint", text, [({}, int(snapshot.has_startup_taint))])
+
+
+def _enforcement_metrics(snapshot: NodeMetricsInput) -> Iterator[Metric]:
+    """Yield the metrics that show whether the workloads get their allocations."""
     text = "Running exclusive containers that started before their cpuset was applied."
     yield build_gauge_family("pinfold_containers_started_unpinned", text, [({}, snapshot.started_unpinned)])
     counts = snapshot.verification.count_by_outcome(snapshot.state)
@@ -185,7 +203,8 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         "Running containers, by whether the kernel enforces their allocation.",
         [({"enforcement": each.name.lower()}, counts[each]) for each in EnforcementStatus],
     )
-    missing = {(1 << node, resource): 0 for node, numa in grants.memory.machine.items() for resource in numa.memory}
+    tables = snapshot.state.grants.memory.machine
+    missing = {(1 << node, resource): 0 for node, numa in tables.items() for resource in numa.memory}
     missing.update(snapshot.missing_memory)
     yield build_gauge_family(
         "pinfold_numa_memory_shortage_bytes",
@@ -206,6 +225,12 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family(
         "pinfold_not_enforced", text, [({"reason": name}, int(on)) for name, on in reasons.items()]
     )
+
+
+def _allocation_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
+    """Yield the gauges of the allocated and the free CPUs and memory."""
+    state, grants = snapshot.state, snapshot.state.grants
+    held = grants.cpu.held
     levels = {
         ("cpu", "container"): sum(map(len, grants.cpu.entries.values())),
         ("cpu", "pod"): len(grants.cpu.pod_entries),

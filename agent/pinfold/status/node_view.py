@@ -33,7 +33,7 @@ from pinfold.policies.pods.cpu_limits import describe_lowered_limits
 from pinfold.reconcile.devices import alignment_notes
 from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.preview import LocalWait
-from pinfold.status.formats.status_json import encode_status
+from pinfold.status.formats.status_json import AgentCondition, Measurements, PodFacts, encode_status
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,27 +99,23 @@ class NodeView(AgentRuntimeStatus):
         pods: whether to include the pods.
         """
         state, rejected = self.state, self.rejected
-        resize_hints = None
+        resize_hints: Mapping[str, str] = {}
         if pods and self.waiting is not None:
             state, rejected, resize_hints = self.waiting.advised_state, self.waiting.advised, self.waiting.resize_hints
-        status = encode_status(
-            add_marks(state, self.widened),
-            self.managers,
-            rejected,
-            self.list_problems(),
-            ready=self.ready,
-            paused=self.paused,
-            released=self.released,
-            pods=pods,
+        agent = AgentCondition(
+            ready=self.ready, paused=self.paused, released=self.released, problems=self.list_problems()
+        )
+        facts = PodFacts(
+            rejected=rejected,
             misaligned=self.misaligned,
             late_starts=self.late_starts,
             held=self.held,
-            verification=self.verification,
-            interference=interference or NodeInterference(),
             devices=self.devices,
-            lowered_limits=self.lowered_limits,
             resize_hints=resize_hints,
+            lowered_limits=self.lowered_limits,
         )
+        measured = Measurements(verification=self.verification, interference=interference or NodeInterference())
+        status = encode_status(add_marks(state, self.widened), self.managers, agent, facts, measured, pods=pods)
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 
     def explain(self, pod: Pod) -> Explanation:

@@ -21,7 +21,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import ManagerConfig, policy_in_force, start
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.room import effective_reservations
-from pinfold.status.formats.status_json import encode_status
+from pinfold.status.formats.status_json import AgentCondition, encode_status
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.harness.state_managers import reconcile, rules, started
@@ -217,7 +217,7 @@ def test_container_gets_its_slice_only_if_the_present_allocation_has_room(node, 
     node.run(with_budget("cpu=4 memory=4Gi", guaranteed("1500m")), pod("job", 3))
     node.run(with_budget("cpu=5 memory=4Gi", guaranteed(cpus)))
     assert node.served("db") == {"app": (own, 1), "log": ("", 0)}
-    status = encode_status(node.state, node.managers, {}, (), ready=True)
+    status = encode_status(node.state, node.managers, AgentCondition(ready=True))
     assert status["pods"][0]["containers"][0]["isolation"] == isolation
 
 

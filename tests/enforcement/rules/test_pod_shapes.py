@@ -22,7 +22,7 @@ from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.validation import validate_pod
-from pinfold.status.formats.status_json import encode_status
+from pinfold.status.formats.status_json import AgentCondition, encode_status
 from tests.policies.nodes import machine, managers
 from tests.twin.allowances import (
     UNLIMITED,
@@ -99,7 +99,7 @@ class Case:
 
     def status(self):
         state = replace(EMPTY_STATE, grants=self.grants, pods={UID: PodRecord(self.pod)})
-        return encode_status(state, self.node, {}, [], ready=True)["pods"][0]
+        return encode_status(state, self.node, AgentCondition(ready=True))["pods"][0]
 
 
 def millis(quota_us, unchanged):

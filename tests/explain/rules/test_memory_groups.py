@@ -17,7 +17,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
-from pinfold.status.formats.status_json import encode_status
+from pinfold.status.formats.status_json import AgentCondition, PodFacts, encode_status
 from tests.docs.pages import ROOT, fenced
 from tests.harness.nodes import PODS_ON, named, node
 from tests.harness.pods import app, guaranteed, init
@@ -64,8 +64,10 @@ class Host:
         held = self.state.grants.cpu.held_by(name).mask
         return [(held & mask).bit_count() for mask in self.managers.machine.topology.numa_masks.values()]
 
-    def status(self, **more):
-        return encode_status(self.state, self.managers, {}, (), ready=True, **more)
+    def status(self, *, released=False, devices=NO_DEVICES):
+        return encode_status(
+            self.state, self.managers, AgentCondition(ready=True, released=released), PodFacts(devices=devices)
+        )
 
     def explain(self, pod, devices=NO_DEVICES):
         notes = explain(self.managers, ROOM, self.state, pod, devices).encoded["notes"]

@@ -13,7 +13,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import Epoch, State
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, start
-from pinfold.status.formats.status_json import encode_status
+from pinfold.status.formats.status_json import AgentCondition, encode_status
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.hardware import Hybrid
 from pinfold.topology.sysfs.reader import read_topology
@@ -30,7 +30,7 @@ def explained(topology, **status):
     managers = start(policy_machine(topology), config)
     state = State(Epoch(1, "a"), grants=fresh(managers))
     explanation = explain(managers, None, state, POD)
-    return explanation, encode_status(explanation.after(state), managers, {}, [], ready=True, **status)
+    return explanation, encode_status(explanation.after(state), managers, AgentCondition(ready=True, **status))
 
 
 def test_exclusive_cpus_are_shown_with_their_core_types():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from pinfold.checkpoints.formats.allocations import (
@@ -40,6 +41,7 @@ from pinfold.model.status_keys import (
     NUMAMemory,
     OptionalPodFields,
     PodEntry,
+    RejectedPodEntry,
     ReservationEntry,
     SharingFields,
     Status,
@@ -62,82 +64,70 @@ from pinfold.reconcile.preview import hint_for_infeasible_resize
 from pinfold.status.formats.interference import encode_measurement
 from pinfold.status.formats.problems import decode_problems, encode_problem
 
-_NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _HELD = "its containers start when it has its exclusive CPUs or NUMA memory"
-_UNVERIFIED = NodeVerification()
-_UNMEASURED = NodeInterference()
 _SHOWN_ELSEWHERE = (SharedPoolCause.CPU_POLICY, SharedPoolCause.ALL_RESERVED, SharedPoolCause.NO_ROOM)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentCondition:
+    """What the status says about the agent itself."""
+
+    ready: bool
+    paused: bool = False
+    released: bool = False  # all pods are unpinned; their allocations are retained, and still listed under `numa`
+    problems: Sequence[str] = ()  # one sentence each
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PodFacts:
+    """What a running agent knows about its pods beyond the state. Except in `rejected`, the keys are pod UIDs."""
+
+    rejected: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
+    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # why the devices are not beside the CPUs
+    late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the containers that started unpinned
+    held: Collection[str] = ()  # the pods whose containers are kept from starting
+    devices: NodeDevices = NO_DEVICES
+    resize_hints: Mapping[str, str] = field(default_factory=dict)  # what would end each waiting resize
+    lowered_limits: LoweredLimits = field(default_factory=dict)  # if shared containers divide the pod's CPU limit
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurements:
+    """What the agent has read from the kernel."""
+
+    verification: NodeVerification = field(default_factory=NodeVerification)
+    interference: NodeInterference = field(default_factory=NodeInterference)
+
+
+_NO_FACTS = PodFacts()
+_UNMEASURED = Measurements()
 
 
 def encode_status(
     state: State,
     managers: Managers,
-    refused: Mapping[str, Refused],
-    problems: Sequence[str],
+    agent: AgentCondition,
+    facts: PodFacts = _NO_FACTS,
+    measured: Measurements = _UNMEASURED,
     *,
-    ready: bool,
-    paused: bool = False,
-    released: bool = False,
     pods: bool = True,
-    misaligned: Mapping[str, PodProblem] = _NO_PROBLEMS,
-    late_starts: Mapping[str, tuple[str, ...]] | None = None,
-    held: Collection[str] = (),
-    verification: NodeVerification = _UNVERIFIED,
-    interference: NodeInterference = _UNMEASURED,
-    devices: NodeDevices = NO_DEVICES,
-    resize_hints: Mapping[str, str] | None = None,
-    lowered_limits: LoweredLimits | None = None,
 ) -> Status:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
-    problems: the node's problems, one sentence each.
-    released: whether all pods have been unpinned. Their allocations are retained, and still listed under `numa`.
     pods: whether to include the list of pods.
-    misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
-    late_starts: the containers that started before their cpuset was applied, by pod UID.
-    held: the UIDs of the pods whose containers are kept from starting.
-    resize_hints: what would end each waiting resize, by pod UID.
-    lowered_limits: those of the pods whose shared containers divide the pod's CPU limit.
     """
-    late = late_starts or {}
-    reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
-    shown = []
-    for uid, record in state.pods.items() if pods else ():
-        optional = OptionalPodFields()
-        if uid in held:
-            optional["waiting"] = _HELD
-        if service := is_host_workload(uid) and systemd_service_for_pod(record.pod):
-            optional["unit"] = service
-        if workload_state := verification.find_workload_state(record.pod):
-            optional["workloadState"] = str(workload_state)
-        if uid in devices.claims:
-            optional["claimedDevices"] = encode_claimed_devices(devices.claims[uid].devices)
-        if advice := describe_unpinned_memory(managers, record, state.grants):
-            optional["memoryNotPinned"] = advice
-        if not released and (split := describe_running_split(managers, state, record, devices)):
-            optional["splitInMemoryGroup"] = split
-        if lowered_limits and uid in lowered_limits:
-            exclusive = state.grants.cpu.entries[uid]
-            optional["loweredQuotas"] = describe_lowered_limits(record.pod, exclusive, lowered_limits[uid])
-        entry = _encode_pod(
-            record, state, managers, misaligned.get(uid), late.get(uid, ()), verification, reservations, optional
-        )
-        if resize_hints and uid in resize_hints:
-            entry["resizeHint"] = resize_hints[uid]
-        if released:
-            _clear_pinning_fields(entry, managers.machine.topology.all)
-        shown.append(entry)
+    verification = measured.verification
     counts = verification.count_by_outcome(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {
         "epoch": str(state.epoch),
         "generation": state.generation,
-        "ready": ready,
-        "paused": paused,
-        "released": released,
-        "problems": list(map(str, problems)),
-        "problemDetails": list(map(encode_problem, problems)),
-        "notEnforced": verification.not_enforced_reason(paused=paused, released=released),
+        "ready": agent.ready,
+        "paused": agent.paused,
+        "released": agent.released,
+        "problems": list(map(str, agent.problems)),
+        "problemDetails": list(map(encode_problem, agent.problems)),
+        "notEnforced": verification.not_enforced_reason(paused=agent.paused, released=agent.released),
         "enforcement": {str(outcome): counts[outcome] for outcome in EnforcementStatus},
         "policy": {
             "cpuManagerPolicy": "none" if managers.cpu is None else "static",
@@ -159,28 +149,59 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa_nodes(state, managers),
-        "pods": shown,
+        "pods": list(_encode_pods(state, managers, facts, verification, released=agent.released)) if pods else [],
         # separate from `pods`, which clients compare to detect changes
         "interference": [
             {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_measurement(container, reading)}
             for pod, container, reading in (
-                interference.iter_readings(state, verification) if pods and not released else ()
+                measured.interference.iter_readings(state, verification) if pods and not agent.released else ()
             )
         ],
-        "refused": [
-            {
-                "uid": each.pod.uid,
-                "namespace": each.pod.namespace,
-                "name": each.pod.name,
-                "qos": str(pod_qos(each.pod, pod_level_resources=managers.gates.pod_level_resources)),
-                "reason": each.reason,
-                "message": each.message,
-                "hint": each.hint,
-                "asked": dict(asked_amounts(managers, each.pod)),
-            }
-            for each in refused.values()
-        ],
+        "refused": [_encode_rejection(each, managers) for each in facts.rejected.values()],
     }
+
+
+def _encode_rejection(rejection: Refused, managers: Managers) -> RejectedPodEntry:
+    return {
+        "uid": rejection.pod.uid,
+        "namespace": rejection.pod.namespace,
+        "name": rejection.pod.name,
+        "qos": str(pod_qos(rejection.pod, pod_level_resources=managers.gates.pod_level_resources)),
+        "reason": rejection.reason,
+        "message": rejection.message,
+        "hint": rejection.hint,
+        "asked": dict(asked_amounts(managers, rejection.pod)),
+    }
+
+
+def _encode_pods(
+    state: State, managers: Managers, facts: PodFacts, verification: NodeVerification, *, released: bool
+) -> Iterator[PodEntry]:
+    reservations = effective_reservations(managers, state.grants, state.pods.values())
+    for uid, record in state.pods.items():
+        optional = OptionalPodFields()
+        if uid in facts.held:
+            optional["waiting"] = _HELD
+        if service := is_host_workload(uid) and systemd_service_for_pod(record.pod):
+            optional["unit"] = service
+        if workload_state := verification.find_workload_state(record.pod):
+            optional["workloadState"] = str(workload_state)
+        if uid in facts.devices.claims:
+            optional["claimedDevices"] = encode_claimed_devices(facts.devices.claims[uid].devices)
+        if advice := describe_unpinned_memory(managers, record, state.grants):
+            optional["memoryNotPinned"] = advice
+        if not released and (split := describe_running_split(managers, state, record, facts.devices)):
+            optional["splitInMemoryGroup"] = split
+        if uid in facts.lowered_limits:
+            exclusive = state.grants.cpu.entries[uid]
+            optional["loweredQuotas"] = describe_lowered_limits(record.pod, exclusive, facts.lowered_limits[uid])
+        misalignment, late = facts.misaligned.get(uid), facts.late_starts.get(uid, ())
+        entry = _encode_pod(record, state, managers, misalignment, late, verification, reservations, optional)
+        if uid in facts.resize_hints:
+            entry["resizeHint"] = facts.resize_hints[uid]
+        if released:
+            _clear_pinning_fields(entry, managers.machine.topology.all)
+        yield entry
 
 
 def _encode_pod(

@@ -15,7 +15,7 @@ from pinfold.policies.managers import ManagerConfig, start
 from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
 from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from pinfold.status.display.page.style import STYLE
-from pinfold.status.formats.status_json import encode_status
+from pinfold.status.formats.status_json import AgentCondition, Measurements, encode_status
 from pinfold.status.node_view import NodeView
 from pinfold.support.display.html_text import query_value, safe
 from pinfold.topology.discovery import policy_machine
@@ -184,10 +184,8 @@ def test_node_without_enforcement_says_so_once_and_has_no_unknown_badge() -> Non
     status = encode_status(
         view.state,
         view.managers,
-        {},
-        [],
-        ready=True,
-        verification=NodeVerification(disabled="enforcement.backend is none"),
+        AgentCondition(ready=True),
+        measured=Measurements(verification=NodeVerification(disabled="enforcement.backend is none")),
     )
     html = render_body(PageContent(status, MACHINE, cpu_owners(view.state, view.managers), pod_colours(view.state)))
     assert "Not enforced: no pod is pinned: enforcement.backend is none" in Outline(html).text

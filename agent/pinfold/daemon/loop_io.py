@@ -1,4 +1,4 @@
-"""What the reconcile loop reads from and writes to. `run` builds these from the configuration."""
+"""What the reconcile loop reads from and writes to. `pinfold.startup.run` builds these."""
 
 from __future__ import annotations
 

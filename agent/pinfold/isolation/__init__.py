@@ -1,16 +1,19 @@
 """Host isolation: keeps system services, IRQs and kernel workqueues off exclusive CPUs.
 
-| file | job |
-| --- | --- |
-| isolator.py | one pass: read, save the original values, write, verify. Start here |
-| settings.py | the files of cgroups, IRQs and workqueues |
-| units.py, unit_files.py | `CPUAffinity=`, `AllowedCPUs=` and `taskset` in the host's units |
-| processes.py | the affinities of running processes |
-| affinity_keeper.py | restores the affinities of the host's threads, which old kernels reset with a cpuset |
-| threads.py | the affinities of a container's threads, when its CPUs change |
-| irqbalance.py | irqbalance's socket |
-| watch.py | notifications of new cgroups and units |
+The running agent saves the host's original settings, takes the CPUs that are exclusive now out of them, and restores them
+later. `pinfold host-services` instead confines the services once, with the drop-ins of service_drop_ins.py.
 
-The drop-ins of `pinfold host-services` are in `pinfold.isolation.service_drop_ins`, and the checks of `pinfold pin` in
-`pinfold.pins.services`.
+Start in isolator.py, which makes one pass: read, save the original values, write, verify. The decisions are in rules/,
+and the thread that runs the passes is in daemon/enforce/host_isolation.py.
+
+| to change | edit |
+| --- | --- |
+| which exclusive CPUs the host must leave, and when | rules/isolated_pins.py |
+| which CPUs a service, an IRQ or a workqueue gets | rules/cpus.py |
+| which kernel files are read and written | settings.py |
+| how the CPU settings of the host's units are read | unit_settings.py; daemon/pins/confined_units.py reports conflicts |
+| what irqbalance is told | irqbalance.py |
+| the file with the original values | host_record.py |
+
+To give one service exclusive CPUs is the job of `pinfold pin`, in pins/.
 """

@@ -1,4 +1,5 @@
-"""Discovery of this node's kubelet.
+"""Finds this node's kubelet, and reads its command line and its configuration as the kubelet does.
 
-The module `locate` is the entry point. To support another Kubernetes distribution, add it to `distributions`.
+Start in locate.py. To support another Kubernetes distribution, add it to distributions.py.
+What pinfold concludes from these settings is in config/resolve/kubelet/.
 """

@@ -1,8 +1,5 @@
-"""Decide: calls `pinfold.reconcile`, and saves the result before anything acts on it. Start in `state`.
+"""Decide: calls `pinfold.reconcile`, and saves the result before anything acts on it.
 
-| module | holds |
-| --- | --- |
-| state | the allocations, rules and mode in effect |
-| desired, rules | the configuration, topology and mode that are still to be committed |
-| target | what the saved state requires of the cgroups |
+Start in state.py, which holds the allocations, rules and mode in effect. desired.py holds the configuration, topology and
+mode that are still to be committed, and rules.py builds the rules from them.
 """

@@ -1,6 +1,6 @@
 """The start gate: an NRI plugin that makes the runtime delay a container's start until its cpuset is applied.
 
-On StartContainer, the container's cgroup is written and verified (`start_waits`). Containers in the shared pool are checked
+On StartContainer, the container's cgroup is written and verified (`waits`). Containers in the shared pool are checked
 too, because they could inherit exclusive CPUs from their parent cgroups (after a boot, or in a Guaranteed pod).
 
 The plugin must respond to the runtime within a deadline. If no decision is saved by then, the container starts in the shared pool

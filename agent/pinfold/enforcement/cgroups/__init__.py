@@ -1,10 +1,12 @@
 """Finds, writes and reads back the node's cgroups.
 
-To add an enforcement backend, write a class like `runtime.RuntimeWriter` that implements
-`enforcer.CgroupOperations`, add a branch in agent/pinfold/startup/backends.py, and add its name in
-agent/pinfold/config/schema.py.
+Start in enforcer.py, which applies a plan of writes. hierarchy.py hides the differences between v1.py and v2.py.
+units.py makes the settings survive a daemon-reload, with the client in systemd/.
 
-To support a new runtime's layout, see `kubepods`, which finds the cgroups to write, and `tasks`, which finds those
-that contain a container's tasks. `slices` manages the cgroups of `pinfold pin`, and `exec` those of `pinfold exec`.
-`stored_cpusets` replaces what the runtime and systemd remember, when pinfold leaves the node.
+To add an enforcement backend, implement `enforcer.CgroupOperations`, as `RuntimeWriter` in enforcement/runtime/cri.py
+does. Then add its name and its `BackendTraits` in config/schema.py, and a branch in startup/backends.py.
+
+To support a new runtime's layout, see kubepods.py, which finds the cgroups to write, and tasks.py, which finds those
+that contain a container's tasks. pin_slices.py has the cgroups of `pinfold pin`, and pins/exec_cgroups.py those of
+`pinfold exec`.
 """

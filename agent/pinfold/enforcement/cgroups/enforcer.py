@@ -128,7 +128,7 @@ class NoOpEnforcer:
 
 
 class CgroupOperations(Protocol):
-    """The cgroup operations that the enforcer needs. `runtime.RuntimeWriter` implements them through the CRI."""
+    """The cgroup operations that the enforcer needs. `RuntimeWriter` implements them through the CRI."""
 
     def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed: ...
 

@@ -1,4 +1,4 @@
-"""Sets the affinities of a container's threads when its exclusive CPUs change, as `rules.thread_affinity` decides.
+"""Sets the affinities of a container's threads when its exclusive CPUs change, as `thread_affinity` decides.
 
 A change of the shared pool involves no thread, so the start of a neighbor does not depend on their number.
 """

@@ -1,0 +1,1 @@
+"""The files in the state directory that let a restarted agent continue to enforce. checkpoints/FORMATS.md describes them."""

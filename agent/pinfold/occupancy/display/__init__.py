@@ -1,0 +1,1 @@
+"""Renders an occupancy report as the text of `pinfold occupancy`, without I/O."""

@@ -1,15 +1,11 @@
-"""Kubernetes clients: pod sources, and writers of reports, Events and evictions.
+"""The HTTP client for a kubelet or an API server. Start in client.py.
 
-Where to find what:
+| to change | edit |
+| --- | --- |
+| the address, certificates and proxies | access.py |
+| authentication | kubeconfig.py for the file; credentials.py for tokens, certificates and exec plugins |
+| how objects are listed and watched | list_watch.py; supervised_watch.py detects a watch that has stalled |
+| the backoff after a failure | support/process/worker.py |
 
-* connection settings (address, certificates, proxies): `access`
-* authentication: `kubeconfig` (the file), `credentials` (tokens, certificates, exec plugins)
-* requests, responses and their errors: `client`
-* list and watch: `list_watch`, with `list_reader`; in a thread that detects a stall: `supervised_watch`;
-  backoff: `pinfold.support.process.worker`
-* pod sources: `sources/`
-* the devices of dynamic resource allocation: `resource_claims`
-* writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`,
-  `token_withdrawal`, `startup_taint`
-* reports to a queue accountant: `accountant_client`
+Its main users are the pod sources in pods/sources/ and the writers of reports in occupancy/delivery/.
 """

@@ -1,6 +1,7 @@
-"""The process itself: its threads (`worker`, `bounded_calls`), its memory (`gc_freeze`, `interning`), its signals
-(`interruptions`), the pod that it runs in (`own_pod`, `own_weight`), and the user of a local server that it connects
-to (`port_owner`).
+"""The process itself: its threads, its signals, its memory, and the pod or systemd service that it runs in.
 
-This file imports nothing, because `own_weight` runs before all other imports.
+Start in worker.py, on which the background threads run. bounded_calls.py runs a call that may hang, and
+service_manager.py reports readiness to systemd and feeds its watchdog.
+
+This file imports nothing, because own_weight.py runs before all other imports.
 """

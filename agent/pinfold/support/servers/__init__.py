@@ -1,12 +1,11 @@
-"""The agent's local servers, and their clients.
+"""What the HTTP and gRPC servers share. Start in loop.py, the thread in which they all run.
 
-Where to find what:
+| to change | edit |
+| --- | --- |
+| HTTP | http.py; routes.py has the types of the handlers, and health.py the probes |
+| the limits on clients | connections.py; grpc.py for calls and unread responses |
+| certificates, unix sockets or TCP ports | tls.py, sockets.py, ports.py |
+| the restart of a server that has lost its socket, or waits for its port | supervisor.py |
 
-* PodResources: `podresources`, its client `podresources_client`, and the kubelet's devices in `podresources_upstream`
-* the node service (gRPC): `node_service`; limits of all gRPC servers: `grpc`
-* HTTP: `http`, `stream` (sockets) and `routes` (handlers); the status page and probes: `status_page`, `health`
-* metrics: `series` (counters), `metrics` (gauges, exposition format)
-* commands that change the agent's state: `control`, and `control_client` for the CLI
-* certificates: `tls`; unix sockets: `sockets`; TCP ports: `ports`; connection limits: `connections`
-* restarting a server that has lost its socket, or waits for its port: `supervisor`
+The services themselves are in podresources/, status/ and daemon/control/. startup/servers.py starts them.
 """

@@ -1,4 +1,5 @@
-"""The node's kubelet: the `settings` that pinfold inherits, and the checks of its `policy`, `devices` and `reservation`.
+"""What the kubelet's settings mean for pinfold. Start in settings.py, which has those that pinfold inherits.
 
-`advice` says where to change one of its settings. `version` and `partitions` keep what the agent has read in its Node.
+policy.py and reservation.py find conflicts, and advice.py says where to change a setting of the kubelet.
+version.py and partitions.py keep what the agent has read in its Node.
 """

@@ -1,4 +1,4 @@
-"""A blocking D-Bus connection on which every step ends at a deadline. `systemd` makes its calls through it."""
+"""A blocking D-Bus connection on which every step ends at a deadline. `client` makes its calls through it."""
 
 from __future__ import annotations
 

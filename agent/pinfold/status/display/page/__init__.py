@@ -1,3 +1,4 @@
-"""The node's status page. status_page.py assembles it from its sections (pods.py, rejections.py, resizes.py,
-topology_map.py), their common elements (parts.py, html_text.py) and style.py.
+"""The node's status page. Start in status_page.py, which assembles it from one module for each section.
+
+The sections share elements.py and style.py. Text from users must be escaped with support/display/html_text.py.
 """

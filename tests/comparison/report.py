@@ -19,6 +19,7 @@ from tests.comparison.histories import History, read_state
 from tests.comparison.measures import NEW_MARK, NEXT_POD, NOT_ADMITTED, count_by_node, describe, measure
 from tests.comparison.round_trips import NEXT, RESIZED, RoundTrip
 from tests.comparison.trades import TRADES, Trade
+from tests.compatibility.stored import FACT_ANNOTATIONS
 from tests.release.earlier import COMMITS, extract_release, find_import_root
 
 VERDICTS = ("better", "traded", "equal", "worse")
@@ -36,6 +37,11 @@ def convert_to_schema_3(state: str) -> str:
         words = [*record.pop("obligations"), "resized" if record.pop("was_resized") else "not-resized"]
         words += ["force-deleted"] * record.pop("is_force_deleted")
         record["pod"]["metadata"].setdefault("annotations", {})["state.pinfold.dev/obligations"] = ",".join(words)
+        resize = record.get("resize", {})
+        for pod in filter(None, (record["pod"], resize.get("desired"), resize.get("actual"))):
+            for name, value in pod.pop("facts", {}).items():
+                text = value if isinstance(value, str) else json.dumps(value)
+                pod["metadata"].setdefault("annotations", {})[FACT_ANNOTATIONS[name]] = text
     line = json.dumps(payload | {"schema": 3})
     digest = hashlib.sha256(line.encode()).hexdigest()
     return f'{{"schema":3,"bytes":{len(line)},"sha256":"{digest}"}}\n{line}\n'
@@ -51,11 +57,11 @@ def extract_decider(name: str, directory: Path) -> Path:
 def start_decider(tree):
     """Yield a function like `decider.answer`, which uses the source and the decider in this directory."""
     command, environment = [sys.executable, tree / DECIDER], {**os.environ, "PYTHONPATH": str(find_import_root(tree))}
-    has_schema_3 = any("\nSCHEMA = 3\n" in path.read_text() for path in tree.rglob("state.py"))
+    needs_schema_3 = not any("\nclass PodFacts:" in path.read_text() for path in tree.rglob("pod.py"))
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
 
         def decide(question):
-            if has_schema_3:
+            if needs_schema_3:
                 question = question | {"state": convert_to_schema_3(question["state"])}
             print(json.dumps(question), file=child.stdin, flush=True)
             line = child.stdout.readline()

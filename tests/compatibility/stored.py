@@ -6,10 +6,16 @@ import json
 from pathlib import Path
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.derived import without_key
+from pinfold.model.derived import without_keys
 
 FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
 WORDS = "state.pinfold.dev/obligations"
+FACT_ANNOTATIONS = {
+    "granted_preferences": "pinfold.dev/granted-cpu-preferences",
+    "device_numa_node": "pinfold.dev/device-numa-node",
+    "device_numa_error": "pinfold.dev/device-numa-node-error",
+    "has_claimed_cpu": "pinfold.dev/claimed-cpu",
+}
 cpus = CPUSet.parse
 
 
@@ -17,8 +23,9 @@ def assert_nothing_lost(old, new, path=""):
     """Assert that every value of a stored JSON document is in its new encoding, which may have more fields."""
     if isinstance(old, dict):
         for key in old.keys() - {"schema"}:
-            if key == "annotations" and WORDS in old[key]:  # each release's tests check the fields that replace it
-                assert new.get(key, {}) == without_key(old[key], WORDS), path
+            if key == "annotations":  # each release's tests check the fields that replace some of them
+                kept = new.get(key, {})
+                assert kept == without_keys(old[key], {WORDS, *FACT_ANNOTATIONS.values() - kept.keys()}), path
                 continue
             assert key in new, f"{path}.{key}"
             assert_nothing_lost(old[key], new[key], f"{path}.{key}")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE
+from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import capture_device_files, list_devices, locate_device
 from tests.harness.files import copy_fixture
@@ -24,12 +24,12 @@ def root(tmp_path_factory) -> Path:
 
 
 def node_of(root: Path, name: str) -> int | str:
-    """Return the NUMA node that the agent records for a device, or else its error. It replaces the pod's own values."""
-    own = {DEVICE_NUMA_NODE: "7", DEVICE_NUMA_ERROR: "the pod's text"}
+    """Return the NUMA node that the agent records for a device, or else its error. The pod's annotations do not count."""
+    own = {"pinfold.dev/device-numa-node": "7", "pinfold.dev/device-numa-node-error": "the pod's text"}
     pod = replace(named("p", guaranteed("1")), annotations={CPU_PREFERENCES: f"near={name}", **own})
-    annotations = locate_device(DesiredPod(pod), root).pod.annotations
-    (key,) = annotations.keys() & own.keys()
-    return int(annotations[key]) if key == DEVICE_NUMA_NODE else annotations[key]
+    facts = locate_device(DesiredPod(pod), root).pod.facts
+    assert (facts.device_numa_node is None) == bool(facts.device_numa_error)
+    return facts.device_numa_error or facts.device_numa_node
 
 
 @pytest.mark.parametrize(

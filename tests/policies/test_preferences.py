@@ -13,7 +13,7 @@ from pinfold.enforcement.rules.intents import CgroupOptions, intent
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.pod import CPU_PREFERENCES, GRANTED_PREFERENCES, HIDE_HYPERTHREADS
+from pinfold.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
 from pinfold.model.state import State
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.resources import lint_pod
@@ -179,7 +179,9 @@ def test_corrected_annotation_places_a_waiting_pod():
     assert Node().run(wanting("p", 2, "typo")).run(wanting("p", 2, "one-thread-per-core")).cpuset("p") == "1"
 
 
-@pytest.mark.parametrize("annotations", [{HIDE_HYPERTHREADS: "true"}, {GRANTED_PREFERENCES: "one-thread-per-core"}])
+@pytest.mark.parametrize(
+    "annotations", [{HIDE_HYPERTHREADS: "true"}, {"pinfold.dev/granted-cpu-preferences": "one-thread-per-core"}]
+)
 def test_pod_that_got_its_cpus_without_a_preference_does_not_move(annotations):
     """An earlier release stored the annotation of nri-plugins, but did not act on it."""
     node = Node().run(wanting("p", 2)).run(wanting("p", 2, **annotations))

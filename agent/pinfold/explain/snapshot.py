@@ -14,8 +14,8 @@ from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.model.state import State
-from pinfold.pods.formats.pods import decode_pod, encode_pod
 from pinfold.pods.formats.resource_lists import decode_resources, encode_resources
+from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_pod
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate
 from pinfold.policies.managers import Managers, start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -76,7 +76,7 @@ def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
         and [node.hugepages.rule, [[key, dict(each)] for key, each in node.hugepages.free.items()]],
         "paused": node.is_paused,
         "queueLabel": node.queue_label,
-        "rejected": [[encode_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
+        "rejected": [[encode_stored_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
         "devices": {
             "pods": {
                 uid: {name: encode_device_nodes(held) for name, held in each.items()}
@@ -132,5 +132,5 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             **devices["plain"],
         ),
         fields.get("queueLabel", QUEUE_LABEL),
-        tuple(Refused(decode_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())),
+        tuple(Refused(decode_stored_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())),
     )

@@ -18,21 +18,12 @@ ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepa
 # The annotations by which a pod requests isolated CPUs. Both accept a "/" suffix that selects a container.
 PREFER_ISOLATED = "prefer-isolated-cpus.resource-policy.nri.io"
 LOAD_BALANCING = "cpu-load-balancing.crio.io"
-# The annotations of CPU preferences (`pinfold.policies.pods.cpu_preferences`). The agent itself adds the last three to
-# its own copy.
+# The annotations of CPU preferences (`pinfold.policies.pods.cpu_preferences`).
 CPU_PREFERENCES = "pinfold.dev/cpu-preferences"
 HIDE_HYPERTHREADS = "hide-hyperthreads.resource-policy.nri.io"
-GRANTED_PREFERENCES = "pinfold.dev/granted-cpu-preferences"
-DEVICE_NUMA_NODE = "pinfold.dev/device-numa-node"  # the NUMA node of the device in `near=`
-DEVICE_NUMA_ERROR = f"{DEVICE_NUMA_NODE}-error"  # why that node is unknown; the prefixes below cover this key too
 PREDICTED_PLACEMENT = "kai.scheduler/numa-placement-predicted"  # KAI-Scheduler writes it before it binds the pod
 # The prefixes of all annotations that affect which CPUs a pod gets. One omits its last letter, to find that misspelling.
-PLACEMENT_ANNOTATIONS = (
-    *(PREFER_ISOLATED, LOAD_BALANCING, PREDICTED_PLACEMENT),
-    *(CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, GRANTED_PREFERENCES, DEVICE_NUMA_NODE),
-)
-# The agent adds this annotation to its own copy of a pod whose status lists CPU time from a resource claim.
-CLAIMED_CPU = "pinfold.dev/claimed-cpu"
+PLACEMENT_ANNOTATIONS = (PREFER_ISOLATED, LOAD_BALANCING, PREDICTED_PLACEMENT, CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS)
 
 
 class PodClaim(NamedTuple):
@@ -184,8 +175,21 @@ class Toleration:
 
 
 @dataclass(frozen=True, slots=True)
+class PodFacts:
+    """What the agent has decided or found out about a pod. No manifest and no annotation can set these fields."""
+
+    granted_preferences: str = ""  # the CPU preferences with which it got its exclusive CPUs, as a comma-separated list
+    device_numa_node: int | None = None  # the NUMA node of the device in its preference `near=`
+    device_numa_error: str = ""  # why that node is unknown
+    has_claimed_cpu: bool = False  # the kubelet adds CPU time from resource claims to the limits in its spec (KEP-5517)
+
+
+NO_FACTS = PodFacts()
+
+
+@dataclass(frozen=True, slots=True)
 class Pod:
-    """The fields of a core/v1 Pod that pinfold uses."""
+    """The fields of a core/v1 Pod that pinfold uses, and the agent's own facts about it."""
 
     uid: str  # "" if the manifest has none; the agent then generates one
     name: str
@@ -214,6 +218,7 @@ class Pod:
     tolerations: tuple[Toleration, ...] = ()
     unchecked_constraints: tuple[str, ...] = ()  # values of `pinfold.model.queue.Constraint`
     claims: tuple[PodClaim, ...] = ()
+    facts: PodFacts = NO_FACTS
 
     @property
     def claimed_gpus(self) -> int:
@@ -265,6 +270,7 @@ class Pod:
             node_affinity=(),
             tolerations=(),
             unchecked_constraints=(),
+            facts=replace(self.facts, has_claimed_cpu=False) if self.facts.has_claimed_cpu else self.facts,
         )
 
     @property

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from pinfold.model.pod import DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE
 from pinfold.model.resource_claims import ResourceSlice
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.cpu_preferences import valid_preferences
@@ -61,14 +60,11 @@ def locate_device(desired: DesiredPod, root: Path) -> DesiredPod:
     pod = desired.pod
     if not (name := valid_preferences(pod).device):
         return desired
-    annotations = {
-        key: text for key, text in pod.annotations.items() if key not in (DEVICE_NUMA_NODE, DEVICE_NUMA_ERROR)
-    }
     try:
-        annotations[DEVICE_NUMA_NODE] = str(_find_node(Sysfs(root), name))
+        facts = replace(pod.facts, device_numa_node=_find_node(Sysfs(root), name), device_numa_error="")
     except (SysfsError, _UnknownNodeError) as error:
-        annotations[DEVICE_NUMA_ERROR] = str(error)
-    return replace(desired, pod=replace(pod, annotations=annotations))
+        facts = replace(pod.facts, device_numa_node=None, device_numa_error=str(error))
+    return replace(desired, pod=replace(pod, facts=facts))
 
 
 def locate_slice_devices(part: ResourceSlice, root: Path) -> ResourceSlice:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE, ContainerKind, Pod
+from pinfold.model.pod import CPU_PREFERENCES, ContainerKind, Pod
 from pinfold.model.state import Grants, nodes_of
 from pinfold.model.text.plurals import format_count
 from pinfold.policies.cpumanager.static import check_whole_cores
@@ -51,7 +51,7 @@ def effective_preferences(managers: Managers, grants: Grants, pod: Pod) -> CPUPr
 
     Raises InvalidPreferenceError.
     """
-    if not pod.annotations or managers.cpu is None:
+    if managers.cpu is None or not (pod.annotations or pod.facts.granted_preferences):
         return NO_PREFERENCES
     if grants.cpu.held_by(pod.uid):
         return granted_preferences(pod)
@@ -99,8 +99,7 @@ def find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> li
             hint="let the agent publish its status",
         )
     if wanted.device and wanted.numa_node is None:
-        # The states and decision logs of 0.4.0 have the error in place of the node.
-        why = pod.annotations.get(DEVICE_NUMA_ERROR) or pod.annotations.get(DEVICE_NUMA_NODE, "it was not looked up")
+        why = pod.facts.device_numa_error or "it was not looked up"
         raise UnavailablePreferenceError(
             "the NUMA node of the pod's device is unknown",
             hint=f"{wanted.device}: {why[:200]}; see `pinfold topology`, or use {NUMA_NODE}=ID",
@@ -262,7 +261,7 @@ def find_idle_cpus(machine: Machine, grants: Grants, pod: Pod, container: str) -
 
 def describe_unmet(managers: Managers, grants: Grants, pod: Pod) -> str:
     """Explain why an admitted pod does not have the preferences that it requests; "" if it has, or is waiting for CPUs."""
-    if not pod.annotations:
+    if not pod.annotations and not pod.facts.granted_preferences:
         return ""
     if not grants.cpu.held_by(pod.uid):
         is_ignored = has_other_request(pod, NO_PREFERENCES) and not count_exclusive_cpus(managers, pod)

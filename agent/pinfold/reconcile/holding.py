@@ -12,7 +12,6 @@ from pinfold.model.pod import CPU, Pod, QOSClass
 from pinfold.model.state import Grants, PodPhase, PodRecord, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import Managers
-from pinfold.policies.pods.cpu_limits import has_claimed_cpu
 from pinfold.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from pinfold.reconcile.devices import asks_for_a_place, is_awaiting
 
@@ -45,7 +44,7 @@ def has_other_cpu_request(record: PodRecord | None, name: str, cpu_millis: int) 
 
     cpu_millis: derived from the container's CPU shares; 0 if it has none.
     """
-    if record is None or not cpu_millis or has_claimed_cpu(record.pod):
+    if record is None or not cpu_millis or record.pod.facts.has_claimed_cpu:
         return False
     for container in record.pod.containers:
         if container.name == name and (request := container.resources.requests.get(CPU)):

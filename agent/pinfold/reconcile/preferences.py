@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from pinfold.model.pod import CPU_PREFERENCES, LOAD_BALANCING, PREFER_ISOLATED, Pod
+from pinfold.model.pod import CPU_PREFERENCES, LOAD_BALANCING, NO_FACTS, PREFER_ISOLATED, Pod
 from pinfold.model.state import Grants, PodPhase, PodRecord
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.earlier_pins import asks_for_what_it_lacks
@@ -30,7 +30,7 @@ def follow_preferences(record: PodRecord, desired: DesiredPod) -> tuple[PodRecor
 
     An unchanged value is returned as the same object.
     """
-    if not record.pod.annotations and not desired.pod.annotations:
+    if not record.pod.annotations and not desired.pod.annotations and record.pod.facts == desired.pod.facts == NO_FACTS:
         return record, desired
     granted = granted_preferences(record.pod)
     pod = with_granted(desired.pod, granted)

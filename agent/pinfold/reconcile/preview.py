@@ -104,7 +104,7 @@ def preview_resize(
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if not admitted_by_kubelet(record.source):
-        desired = replace(desired, labels=pod.labels, annotations=pod.annotations)
+        desired = replace(desired, labels=pod.labels, annotations=pod.annotations, facts=pod.facts)
         desired = replace(desired, priority=pod.priority, priority_class_name=pod.priority_class_name)
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs

@@ -100,7 +100,7 @@ from pinfold.reconcile.resize_events import resize_decisions
 Handlers = Sequence[AdmissionHandler["Reconciliation"]]
 # searches for the hint of a rejection, given the pod and its source; returns None if it does not
 Adviser = Callable[["Reconciliation", Pod, str, AdmissionResult], AdmissionResult | None]
-_get_metadata = attrgetter("labels", "annotations", "priority", "priority_class_name")
+_get_metadata = attrgetter("labels", "annotations", "facts", "priority", "priority_class_name")
 
 
 @dataclass(slots=True)
@@ -358,7 +358,7 @@ def update_manifest_metadata(run: Reconciliation, record: PodRecord, desired: De
     def with_metadata(pod: Pod) -> Pod:
         if _get_metadata(pod) == _get_metadata(desired.pod):
             return pod
-        pod = replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
+        pod = replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations, facts=desired.pod.facts)
         return replace(pod, priority=desired.pod.priority, priority_class_name=desired.pod.priority_class_name)
 
     after = change_record(record, with_metadata)

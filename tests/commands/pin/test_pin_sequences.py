@@ -11,7 +11,6 @@ import pytest
 from pinfold.commands.pin.command import pin
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.pod import GRANTED_PREFERENCES
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import ResizeState
 from tests.commands.pinned_host import CPU_LIMITS, NAMES, TOPOLOGY, VALUES, Host
@@ -44,7 +43,7 @@ def check_pin(host, name, wanted):
     assert host.read_limit(name) == (Quantity.parse(wanted["memory"]).value() if "memory" in wanted else None)
     assert record.pod.labels.get(LABEL, "") == wanted.get("queue", "")
     assert (record.pod.labels.get(PREEMPTIBILITY) == "preemptible") == wanted.get("preemptible", False)
-    assert record.pod.annotations.get(GRANTED_PREFERENCES, "") == prefer
+    assert record.pod.facts.granted_preferences == prefer
     assert cpus <= NUMA_CPUS.get(prefer, TOPOLOGY.all)
     if prefer in ("whole-cores", "one-thread-per-core"):
         assert TOPOLOGY.whole_cores_of(cpus) == cpus

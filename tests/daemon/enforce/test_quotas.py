@@ -13,7 +13,6 @@ from pinfold.daemon.observe.shared_limits import SharedLimitMeter
 from pinfold.model.cgroup_settings import Settings
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.formats.pod_messages import decode_pod_message
-from pinfold.policies.pods.cpu_limits import has_claimed_cpu
 from pinfold.proto import core_v1_pb2
 from pinfold.tools.support_bundle.redaction import Redaction
 from tests.daemon.scripted_node import Node
@@ -165,18 +164,18 @@ def test_sandboxed_pod_with_claimed_cpu_keeps_its_pod_quota(node):
 
 def test_only_the_status_decides_whether_a_pod_has_claimed_cpu():
     message = core_v1_pb2.Pod(metadata={"name": "db", "annotations": {"pinfold.dev/claimed-cpu": "true"}})
-    assert not has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
+    assert not decode_node_pod(decode_pod_message(message.SerializeToString())).pod.facts.has_claimed_cpu
     claim = message.status.nodeAllocatableResourceClaimStatuses.add(overhead=[{"name": "memory"}])
-    assert not has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
+    assert not decode_node_pod(decode_pod_message(message.SerializeToString())).pod.facts.has_claimed_cpu
     claim.mapping.add(name="cpu")
-    assert has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
+    assert decode_node_pod(decode_pod_message(message.SerializeToString())).pod.facts.has_claimed_cpu
 
 
 @pytest.mark.parametrize("key", [CLAIMS, "additionalNodeAllocatableResources"])
 def test_claimed_cpu_is_found_under_the_names_of_1_37_and_1_38(node, key):
     run_with_budget(node, "2")
     node.pods["db"]["status"][key] = [CPU_CLAIM]
-    assert has_claimed_cpu(decode_node_pod(node.pods["db"]).pod)
+    assert decode_node_pod(node.pods["db"]).pod.facts.has_claimed_cpu
 
 
 def test_container_without_a_limit_gets_the_pods_limit_beside_claimed_cpu(node):

@@ -13,6 +13,7 @@ import pinfold
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.pods.sources.manifests import ManifestDirectory
 from pinfold.policies.pods.known_keys import WRITTEN_KEYS, find_meant_key
+from tests.compatibility.stored import FACT_ANNOTATIONS
 from tests.docs.pages import ROOT
 from tests.mistakes.changes import misspell
 from tests.mistakes.pods import PREEMPTIBILITY, PREFERENCES, KubernetesNode, advice, lint, pod, workload
@@ -106,7 +107,7 @@ def test_every_key_of_the_chart_and_the_agent_is_known():
     of_nodes = {"admission", "allocations", "allocation-details", "heartbeat", "v1", "v1alpha1"}  # and API versions
     files = [*Path(pinfold.__file__).parent.rglob("*.py"), *(ROOT / "charts/pinfold/templates").rglob("*.*")]
     names = {name for path in files for name in re.findall(r"(?<!state\.)pinfold\.dev/([a-z0-9-]+)", path.read_text())}
-    for key in {f"pinfold.dev/{name}" for name in names - of_nodes} - WRITTEN_KEYS:
+    for key in {f"pinfold.dev/{name}" for name in names - of_nodes} - WRITTEN_KEYS - {*FACT_ANNOTATIONS.values()}:
         assert getattr(find_meant_key(key), "key", None) == key, "add it to agent/pinfold/policies/pods/known_keys.py"
 
 

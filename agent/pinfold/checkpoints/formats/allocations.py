@@ -22,7 +22,7 @@ def encode_core_types(machine: Machine | None, cpus: CPUSet, isolation: Isolatio
 def encode_preferences(managers: Managers, grants: Grants, pod: Pod) -> PreferenceFields:
     """Return the fields `cpuPreferences` and `unmetPreferences` of an admitted pod. Empty ones are omitted."""
     fields = PreferenceFields()
-    if pod.annotations and grants.cpu.held_by(pod.uid) and (granted := str(granted_preferences(pod))):
+    if pod.facts.granted_preferences and grants.cpu.held_by(pod.uid) and (granted := str(granted_preferences(pod))):
         fields["cpuPreferences"] = granted
     if unmet := describe_unmet(managers, grants, pod):
         fields["unmetPreferences"] = unmet
@@ -32,7 +32,9 @@ def encode_preferences(managers: Managers, grants: Grants, pod: Pod) -> Preferen
 def encode_idle_cpus(machine: Machine, grants: Grants, pod: Pod, container: str) -> IdleCPUsField:
     """Return the `idleCpus` field of a container that runs on one thread per core; it is omitted for others."""
     return (
-        {"idleCpus": str(idle)} if pod.annotations and (idle := find_idle_cpus(machine, grants, pod, container)) else {}
+        {"idleCpus": str(idle)}
+        if pod.facts.granted_preferences and (idle := find_idle_cpus(machine, grants, pod, container))
+        else {}
     )
 
 

@@ -47,7 +47,7 @@ from pinfold.model.state import (
     Shortfall,
     State,
 )
-from pinfold.pods.formats.pods import decode_pod, encode_pod
+from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_pod, migrate_facts
 from pinfold.policies.pods.sources import KUBELET_SOURCES
 from pinfold.support.parsing.fields import Field, FieldError, integer, mapping, numbered, text
 from pinfold.support.parsing.json_text import JSONText, compact, encode_member, encode_object, join_object_members
@@ -226,13 +226,13 @@ def _migrate_to_schema_3(payload: object) -> None:
 
 
 def _migrate_to_schema_4(payload: object) -> None:
-    """Migrate a state payload to schema 4 by giving each pod `obligations`, `was_resized` and `is_force_deleted`."""
+    """Migrate a state payload to schema 4 by giving each pod `obligations`, `was_resized`, `is_force_deleted` and `facts`."""
     for record in Field(payload)["pods"].elements():
         migrate_record_to_schema_4(record)
 
 
 def migrate_record_to_schema_4(record: Field) -> None:
-    """Turn the words that schema 3 has in an annotation of the pod into fields of the record. Raises BadInputError.
+    """Turn what schema 3 has in annotations of the pod into fields. Raises BadInputError.
 
     Schema 3 has a word for a resize or a forced deletion only where the other fields suggest the opposite.
     """
@@ -242,7 +242,8 @@ def migrate_record_to_schema_4(record: Field) -> None:
 
     requests = resize["generation"].count() - 1 if resize.present else 0
     has_finished_request = requests > (1 if resize.get("desired").present else 0)
-    is_terminating = record["phase"].text() == PodPhase.TERMINATING and record["source"].text() in KUBELET_SOURCES
+    is_from_kubelet = record["source"].text() in KUBELET_SOURCES
+    is_terminating = record["phase"].text() == PodPhase.TERMINATING and is_from_kubelet
     is_renamed = pod.name.endswith(f".deleted-{pod.uid[:8]}")
 
     if isinstance(annotations := record["pod"].get("metadata").get("annotations").value, dict):
@@ -251,6 +252,9 @@ def migrate_record_to_schema_4(record: Field) -> None:
         fields["obligations"] = [known.value for known in Obligation if known in words]
         fields["was_resized"] = "resized" in words or (has_finished_request and "not-resized" not in words)
         fields["is_force_deleted"] = "force-deleted" in words or (is_terminating and is_renamed)
+    for version in (record["pod"], resize.get("desired"), resize.get("actual")):
+        if isinstance(version.value, dict):
+            migrate_facts(version.value, is_from_kubelet=is_from_kubelet)
 
 
 _MIGRATIONS: Mapping[int, Callable[[object], None]] = {
@@ -346,7 +350,7 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         "admitted_seconds": record.admitted_seconds,
         "source": record.source,
         "fingerprint": record.fingerprint,
-        "pod": encode_pod(record.pod),
+        "pod": encode_stored_pod(record.pod),
         "obligations": sorted(record.obligations),
         "was_resized": record.was_resized,
         "is_force_deleted": record.is_force_deleted,
@@ -384,7 +388,7 @@ def _encode_resize(resize: Resize) -> dict[str, Any]:
     }
     for name, pod in (("desired", resize.desired), ("actual", resize.actual)):
         if pod is not None:
-            encoded[name] = encode_pod(pod)
+            encoded[name] = encode_stored_pod(pod)
     return encoded
 
 
@@ -433,7 +437,7 @@ def _decode_enum(enum_type: type[E], field: Field) -> E:
 def _decode_pod(field: Field) -> Pod:
     if not isinstance(field.value, dict):
         raise field.error("must be an object")
-    return decode_pod(field.value)
+    return decode_stored_pod(field.value)
 
 
 def _decode_original_allocation(allocation: Field) -> FirstGrant:

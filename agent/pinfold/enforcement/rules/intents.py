@@ -50,7 +50,6 @@ from pinfold.policies.grants import holds
 from pinfold.policies.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
 from pinfold.policies.peak import list_init_containers
 from pinfold.policies.pods.cpu_limits import (
-    has_claimed_cpu,
     kubelet_limit_millis,
     list_limit_sharers,
     needs_no_pod_quota,
@@ -166,7 +165,7 @@ def _keep_claimed_cpu_time(desired: Intent, key: PodCgroup | ContainerCgroup, po
 
     The kubelet adds nothing for a container without a limit of its own.
     """
-    if not has_claimed_cpu(pod):
+    if not pod.facts.has_claimed_cpu:
         return desired
     limited = [container.name for container in pod.containers if container.resources.limits.get("cpu")]
     if isinstance(key, ContainerCgroup) and key.container not in limited:

@@ -94,6 +94,7 @@ def _without_identity(record: PodRecord) -> PodRecord:
             priority=pod.priority,
             annotations=pod.placement_annotations,
             status=PodStatus(qos_class=pod.status.qos_class),
+            facts=pod.as_asked.facts,
         )
 
     resize = record.resize

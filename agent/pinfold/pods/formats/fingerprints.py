@@ -13,13 +13,12 @@ from itertools import islice, product
 from typing import Any
 
 from pinfold.model.derived import without_keys
-from pinfold.model.pod import DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE, GRANTED_PREFERENCES, Pod
+from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.kai import gpu_request
 from pinfold.policies.pods.partitions import is_partitioned
 
-_ADDED_BY_AGENT = (GRANTED_PREFERENCES, DEVICE_NUMA_NODE, DEVICE_NUMA_ERROR)
 _MAX_SPELLINGS = 16  # of one map: every mix of null and "" in four keys
 
 
@@ -36,7 +35,7 @@ def changes_in_place(record: PodRecord, desired: DesiredPod) -> bool:
         return False
     other_metadata = without_keys(desired.manifest["metadata"], ("labels", "annotations"))
     for label_field in _list_spellings("labels", record.pod.labels):
-        for annotation_field in _list_spellings("annotations", without_keys(record.pod.annotations, _ADDED_BY_AGENT)):
+        for annotation_field in _list_spellings("annotations", record.pod.annotations):
             admitted = {**desired.manifest, "metadata": {**other_metadata, **label_field, **annotation_field}}
             if hash_manifest(admitted) == record.fingerprint:
                 return True
@@ -44,7 +43,7 @@ def changes_in_place(record: PodRecord, desired: DesiredPod) -> bool:
 
 
 def _describe_selection(pod: Pod) -> object:
-    return without_keys(pod.placement_annotations, _ADDED_BY_AGENT), is_partitioned(pod), gpu_request(pod, {})
+    return pod.placement_annotations, is_partitioned(pod), gpu_request(pod, {})
 
 
 def _list_spellings(name: str, entries: Mapping[str, str]) -> Iterator[Mapping[str, object]]:

@@ -11,9 +11,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from pinfold.model.derived import without_key
 from pinfold.model.pod import (
-    CLAIMED_CPU,
     CPU,
     MEMORY,
     Container,
@@ -144,14 +142,12 @@ def _decode_claims(obj: JSONObject) -> tuple[ClaimReference, ...]:
 
 
 def _mark_claimed_cpu(pod: Pod, obj: JSONObject) -> Pod:
-    """Return the pod with the annotation CLAIMED_CPU if, and only if, a claim in its status may add to its CPU limits."""
+    """Return the pod with the fact `has_claimed_cpu` if a claim in its status may add to its CPU limits."""
     status = obj.get("status")
     for key in ("nodeAllocatableResourceClaimStatuses", "additionalNodeAllocatableResources"):  # 1.37, and 1.38
         claims = status.get(key) if isinstance(status, dict) else None
         if isinstance(claims, list) and any(map(_may_provide_cpu, claims)):
-            return replace(pod, annotations={**pod.annotations, CLAIMED_CPU: "true"})
-    if CLAIMED_CPU in pod.annotations:
-        return replace(pod, annotations=without_key(pod.annotations, CLAIMED_CPU))
+            return replace(pod, facts=replace(pod.facts, has_claimed_cpu=True))
     return pod
 
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from pinfold.model.pod import CLAIMED_CPU, CPU, Container, ContainerKind, Pod, ResourceList
+from pinfold.model.pod import CPU, Container, ContainerKind, Pod, ResourceList
 from pinfold.model.quantity import Quantity
 
 # No limit is lowered below one CPU, so a single thread is never slower than under the kubelet.
@@ -53,11 +53,6 @@ def kubelet_limit_millis(pod: Pod, container: Container) -> int:
     return min(filter(None, (_cpu_millis(container.resources.limits), pod_limit_millis(pod))), default=0)
 
 
-def has_claimed_cpu(pod: Pod) -> bool:
-    """Return whether the kubelet adds CPU time from resource claims to the limits in the pod's spec (KEP-5517)."""
-    return CLAIMED_CPU in pod.annotations
-
-
 def needs_no_pod_quota(pod: Pod, exclusive: Collection[str]) -> bool:
     """Return whether the pod's quota is to be removed for the sake of its exclusive containers.
 
@@ -69,7 +64,7 @@ def needs_no_pod_quota(pod: Pod, exclusive: Collection[str]) -> bool:
 
 def list_limit_sharers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
     """Return the containers that share the rest of the pod's limit once its own quota is removed."""
-    if not pod_limit_millis(pod) or has_claimed_cpu(pod) or not needs_no_pod_quota(pod, exclusive):
+    if not pod_limit_millis(pod) or pod.facts.has_claimed_cpu or not needs_no_pod_quota(pod, exclusive):
         return []
     return _list_shared_containers(pod, exclusive)
 
@@ -191,7 +186,7 @@ def _describe_lasting_excess(pod: Pod, exclusive: Collection[str]) -> LimitExces
     summary = f"the pod can exceed its CPU limit of {_format_millis(pod_limit)}"
     own_limits = f"set CPU limits for {names} that add up to at most {_format_millis(remaining)}"
     advice = "raise the CPU request and limit in spec.resources"
-    if has_claimed_cpu(pod):
+    if pod.facts.has_claimed_cpu:
         message = f"{summary}: it has CPU from a resource claim, so the quotas of {names} are not lowered"
         advice = f"set CPU limits for {names}, and {advice}" if remaining < _sum_lowest_limits(shared) else own_limits
         return LimitExcess(message, advice, is_lasting=True)

@@ -1,7 +1,7 @@
 """A pod's CPU preferences: which CPUs it accepts as its exclusive CPUs. `pinfold.policies.preferences` applies them.
 
 A pod *requests* preferences with annotations, which can change at any time. They are *granted* together with its first exclusive
-CPUs, and then hold as long as the pod has any. The agent stores the granted ones as an annotation of the pod's record, so a
+CPUs, and then hold as long as the pod has any. The agent stores the granted ones in the `facts` of the record's pod, so a
 pod that got its CPUs from an earlier release has none, and does not move.
 """
 
@@ -13,12 +13,10 @@ from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import (
-    CLAIMED_CPU,
     CPU_PREFERENCES,
-    DEVICE_NUMA_NODE,
-    GRANTED_PREFERENCES,
     HIDE_HYPERTHREADS,
     Pod,
+    PodFacts,
 )
 from pinfold.model.state import Grants, PodRecord, Resize
 from pinfold.policies.go_text import parse_bool
@@ -146,8 +144,8 @@ def requested_preferences(pod: Pod) -> CPUPreferences:
         raise InvalidPreferenceError(f"the pod has no container {unknown[0][:80]!r}; correct {ONE_THREAD}=")
     hidden = found.one_thread | {name for name in names if _hides_hyperthreads(pod, name)}
     found = replace(found, one_thread=frozenset([""]) if "" in hidden or hidden >= {*names} else hidden)
-    if found.device and _NODE_ID.fullmatch(node := annotations.get(DEVICE_NUMA_NODE, "")):
-        return replace(found, numa_node=int(node))
+    if found.device and pod.facts.device_numa_node is not None:
+        return replace(found, numa_node=pod.facts.device_numa_node)
     return found
 
 
@@ -172,7 +170,7 @@ def valid_preferences(pod: Pod) -> CPUPreferences:
 
 def granted_preferences(pod: Pod) -> CPUPreferences:
     """Return the preferences with which the pod of a record got its exclusive CPUs."""
-    if not (text := pod.annotations.get(GRANTED_PREFERENCES)):
+    if not (text := pod.facts.granted_preferences):
         return NO_PREFERENCES
     try:
         return parse_preferences(text, is_granted=True)
@@ -182,15 +180,17 @@ def granted_preferences(pod: Pod) -> CPUPreferences:
 
 def with_granted(pod: Pod, preferences: CPUPreferences) -> Pod:
     """Return the pod with these granted preferences; the same object if it has them already."""
-    if pod.annotations.get(GRANTED_PREFERENCES) == (text := str(preferences) or None):
-        return pod
-    others = {key: value for key, value in pod.annotations.items() if key != GRANTED_PREFERENCES}
-    return replace(pod, annotations={**others, GRANTED_PREFERENCES: text} if text else others)
+    return _with_facts(pod, replace(pod.facts, granted_preferences=str(preferences)))
 
 
 def with_requests_of(pod: Pod, other: Pod) -> Pod:
-    """Return the pod with the annotations for the preferences and claims of `other`; the same object if they are equal."""
-    return with_annotations_of(pod, other, (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, DEVICE_NUMA_NODE, CLAIMED_CPU))
+    """Return the pod with the requested preferences, the device and the claimed CPU of `other`; the same object if equal."""
+    pod = with_annotations_of(pod, other, (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS))
+    return _with_facts(pod, replace(other.facts, granted_preferences=pod.facts.granted_preferences))
+
+
+def _with_facts(pod: Pod, facts: PodFacts) -> Pod:
+    return pod if facts == pod.facts else replace(pod, facts=facts)
 
 
 def with_annotations_of(pod: Pod, other: Pod, prefixes: tuple[str, ...]) -> Pod:

@@ -8,11 +8,7 @@ from functools import lru_cache
 
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION
 from pinfold.model.pod import (
-    CLAIMED_CPU,
     CPU_PREFERENCES,
-    DEVICE_NUMA_ERROR,
-    DEVICE_NUMA_NODE,
-    GRANTED_PREFERENCES,
     HIDE_HYPERTHREADS,
     LOAD_BALANCING,
     PREFER_ISOLATED,
@@ -85,15 +81,7 @@ _QUEUE = KnownKey(QUEUE_LABEL, Place.LABEL, on_workload=True, aliases=("queue-na
 # What the agent, the scheduler extender and the chart write on pods and workloads.
 WRITTEN_KEYS = frozenset(
     {
-        *(
-            STATUS_ANNOTATION,
-            NOT_PINNED_ANNOTATION,
-            SHORTAGE_ANNOTATION,
-            GRANTED_PREFERENCES,
-            DEVICE_NUMA_NODE,
-            DEVICE_NUMA_ERROR,
-            CLAIMED_CPU,
-        ),
+        *(STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION),
         *("pinfold.dev/room-found", "pinfold.dev/exclusive-cpus-added", "pinfold.dev/pool"),
         *("pinfold.dev/config", "pinfold.dev/config-checksum", "pinfold.dev/template-hash"),
     }

@@ -23,9 +23,9 @@ from pinfold.model.devices import DeviceNodes, PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.state import Grants, State
 from pinfold.model.versions import ResizeRule
-from pinfold.pods.formats.pods import encode_pod
 from pinfold.pods.formats.resource_claims import encode_claimed_devices
 from pinfold.pods.formats.resource_lists import encode_resources
+from pinfold.pods.formats.stored_pods import encode_stored_pod
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import ManagerConfig
 from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
@@ -286,7 +286,7 @@ def _encode_state(state: State, rule: ResizeRule) -> dict[str, Any]:
 
 
 def _encode_recorded_pod(pod: Pod) -> dict[str, object]:
-    return encode_pod(pod.as_asked)
+    return encode_stored_pod(pod.as_asked)
 
 
 def _encode_admission_outcome(decision: Decision, grants: Grants) -> dict[str, Any]:

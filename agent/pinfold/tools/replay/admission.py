@@ -14,7 +14,7 @@ from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import EMPTY_STATE, Grants, PodRecord
-from pinfold.pods.formats.pods import decode_pod
+from pinfold.pods.formats.stored_pods import decode_logged_pod
 from pinfold.policies.admission.placements import placements
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.allocation.result import AdmissionResult
@@ -85,7 +85,7 @@ def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
     grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
     if grants != Grants():  # a node's first state is recorded before its pools are set up
         node.grants = grants
-    node.pods = {pod.uid: pod for pod in map(decode_pod, before["pods"])}
+    node.pods = {pod.uid: pod for pod in map(decode_logged_pod, before["pods"])}
     capacity, allocatable = (
         {name: Quantity.parse(text) for name, text in amounts[key].items()} for key in ("capacity", "allocatable")
     )
@@ -129,7 +129,7 @@ def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     An operation with `placed: true` retries the allocation for a pod that is already running. That pod is first
     removed from the simulated node, and then admitted like a new pod.
     """
-    pod = decode_pod(op["pod"])
+    pod = decode_logged_pod(op["pod"])
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     node.reserved = decode_reservations(op.get("reserved", []), "reserved")
     if op.get("placed"):

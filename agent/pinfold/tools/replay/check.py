@@ -23,7 +23,7 @@ from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.pod import Container, most_at_once
 from pinfold.model.quantity import Quantity
-from pinfold.pods.formats.pods import decode_pod
+from pinfold.pods.formats.stored_pods import decode_logged_pod
 from pinfold.policies.allocation.pod_level import POD_SCOPE_REJECTION
 from pinfold.policies.allocation.scopes import NO_LOCALITY
 from pinfold.policies.cpumanager.static import exclusive_cpus
@@ -205,7 +205,7 @@ def _discounts_reserved_cpus(record: JSONObject, output: JSONObject) -> bool:
     is_rejected = record["want"]["ops"][index].get("reason") == TopologyAffinityError.reason
     if config.get("topology_policy") != "restricted" or not is_rejected:
         return False
-    pod = decode_pod(op["pod"])
+    pod = decode_logged_pod(op["pod"])
     counts = [exclusive_cpus(container) for container in pod.containers]
     if config.get("topology_scope") == "pod":
         counts = [most_at_once((container.kind, exclusive_cpus(container)) for container in pod.containers)]

@@ -17,17 +17,16 @@ from typing import Any
 from pinfold.model.eviction import UNITS_PREFIX
 from pinfold.model.pod import (
     CPU_PREFERENCES,
-    DEVICE_NUMA_NODE,
-    GRANTED_PREFERENCES,
     PREDICTED_PLACEMENT,
     PREFER_ISOLATED,
     Container,
     ContainerStatus,
     Pod,
+    PodFacts,
 )
 from pinfold.model.state import FirstGrant, Grants, PodRecord, State
 from pinfold.occupancy.formats.report import zone_name
-from pinfold.pods.formats.pods import decode_pod
+from pinfold.pods.formats.stored_pods import decode_logged_pod, encode_facts
 from pinfold.policies.cpumanager.isolated import requests_isolated_cpus
 from pinfold.policies.pods.cpu_preferences import (
     CPUPreferences,
@@ -132,6 +131,7 @@ class Redaction:
             ephemeral_containers=tuple(self.name(name, "c") for name in pod.ephemeral_containers),
             labels={},
             annotations=self._redact_annotations(pod),
+            facts=self._redact_facts(pod),
             node_name=self.name(pod.node_name, "node"),
             status=replace(
                 pod.status, container_statuses=statuses, conditions=(), message=self.text(pod.status.message)
@@ -158,13 +158,11 @@ class Redaction:
             wanted = requested_preferences(pod)
         except InvalidPreferenceError:
             return {CPU_PREFERENCES: "invalid"}
-        node = wanted.numa_node if wanted.device else None
-        found = {
-            CPU_PREFERENCES: self._redact_preferences(replace(wanted, numa_node=None) if wanted.device else wanted),
-            DEVICE_NUMA_NODE: "" if node is None else str(node),
-            GRANTED_PREFERENCES: self._redact_preferences(granted_preferences(pod)),
-        }
-        return {key: text for key, text in found.items() if text}
+        text = self._redact_preferences(replace(wanted, numa_node=None) if wanted.device else wanted)
+        return {CPU_PREFERENCES: text} if text else {}
+
+    def _redact_facts(self, pod: Pod) -> PodFacts:
+        return PodFacts(self._redact_preferences(granted_preferences(pod)), pod.facts.device_numa_node)
 
     def _redact_preferences(self, preferences: CPUPreferences) -> str:
         names = frozenset(name and self.name(name, "c") for name in preferences.one_thread)
@@ -237,8 +235,13 @@ class Redaction:
                 spec[listed] = [{**each, "name": self.name(each["name"], "c")} for each in spec[listed]]
         names = {"name": self.name(meta["name"], "pod"), "namespace": self.name(meta.get("namespace", ""), "ns")}
         status = {"status": {"qosClass": qos}} if (qos := pod.get("status", {}).get("qosClass")) else {}
-        requests = {"annotations": self._redact_annotations(decode_pod(pod))} if meta.get("annotations") else {}
-        return {"metadata": {**names, **requests, "uid": self.uid(meta.get("uid", ""))}, "spec": spec, **status}
+        requests, facts = {}, {}
+        if meta.get("annotations") or "facts" in pod:
+            decoded = decode_logged_pod(pod)
+            requests = {"annotations": self._redact_annotations(decoded)}
+            facts = encode_facts(self._redact_facts(decoded))
+        metadata = {**names, **requests, "uid": self.uid(meta.get("uid", ""))}
+        return {"metadata": metadata, "spec": spec, **status, **facts}
 
     def _redact_grants_json(self, grants: Mapping[str, Any]) -> Mapping[str, Any]:
         return {

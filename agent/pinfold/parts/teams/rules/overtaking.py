@@ -163,7 +163,7 @@ class WaitingLines:
             return False
         requests = pod_requests(pod, SizingOptions())
         for other, amounts in reservation.too_large:
-            is_alike = (other.labels, other.annotations) == (pod.labels, pod.annotations)
+            is_alike = (other.labels, other.annotations, other.facts) == (pod.labels, pod.annotations, pod.facts)
             if is_alike and all(requests.get(name, ZERO) >= amount for name, amount in amounts.items()):
                 return True
         future = replace(reservation.future, pods={**reservation.future.pods, pod.uid: PodRecord(pod)})

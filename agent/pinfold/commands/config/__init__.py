@@ -1,0 +1,1 @@
+"""`pinfold config`. command.py has `check`, `show` and `kubelet`, and reload.py has `reload`."""

@@ -1,0 +1,1 @@
+"""`pinfold run`. command.py starts the agent, and imports directory.py only for `--directory`."""

@@ -1,6 +1,6 @@
 """Builds the output of `pinfold explain`, as text and JSON: whether a pod is admitted, and why.
 
-The offline command and the running agent both use it. `pinfold.explain.rules` makes the decisions.
+The offline command and the running agent both use it. `pinfold.explain.rules.dry_run` makes the decisions.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Advice on how to get a rejected pod admitted. Each suggestion is verified by a trial admission.
 
-The reconcile loop never calls this module. Advice is computed when someone asks for it (`pinfold.explain.rules`).
+The reconcile loop never calls this module. Advice is computed when someone asks for it (waiting.py, dry_run.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides whether a Kubernetes pod is evicted: `decide_eviction`. The scheduler, the Events and `explain` all use it.
+"""Decides whether a Kubernetes pod is evicted (`decide_eviction`), and describes what is wrong with its allocation.
 
 `pinfold.reconcile.eviction` has the timers. The API server enforces disruption budgets.
 """

@@ -1,15 +1,30 @@
-"""Hierarchical queues with KAI-Scheduler's rules, as pure functions and in-memory state. I/O is in
-`pinfold.parts.queues.accountant`.
+"""Hierarchical queues with KAI-Scheduler's rules: what each queue holds, whether a pod may grow, and who may reclaim from whom.
 
-Each subpackage imports only those listed before it:
+The accountant is a server that adds up the pods of a cluster from the agents' reports, and reviews their resizes.
+`pinfold queues` asks it, or evaluates files with the same code.
 
-| package      | subject                                                                        |
-| ------------ | ------------------------------------------------------------------------------ |
-| `rules`      | the queue tree, pod charges, fair share, reclaim, resize admission             |
-| `scheduler`  | a simulation of the scheduler: which job starts next, and which pods it evicts |
-| `accounting` | queue allocations in a running cluster, and the ledger of resize reservations  |
-| `host`       | admission and reclaim on hosts without Kubernetes                              |
-| `output`     | results as JSON, text and HTML                                                 |
+Start in values.py, and then in rules/. Each package imports only those before it, and only the last one does I/O:
+
+| package | subject |
+| --- | --- |
+| formats/ | decodes queues, pod groups, pods and the API server's reviews |
+| rules/ | the queue tree, pod charges, fair share, reclaim, resize admission |
+| simulator/ | a simulation of the scheduler: which job starts next, and which pods it evicts |
+| accounting/ | queue allocations in a running cluster, and the ledger of resize reservations |
+| host/ | the queues' answers to a host without Kubernetes; parts/teams/ acts on them |
+| display/ | results as JSON, text and HTML |
+| accountant/ | the server |
+
+| to change | edit |
+| --- | --- |
+| what a pod counts against its queue | `pod_charge` in rules/charge.py |
+| the fair shares | rules/fair_share.py |
+| whether a resize is within the limit and quota | `decide_resize` in rules/resize_admission.py |
+| who may reclaim from whom | rules/reclaim.py |
+| when a resize cannot be checked | accounting/unchecked.py |
+| when a reservation ends | accounting/ledger_watch.py |
+| which pods the simulated scheduler may evict | simulator/victims.py |
+| the commands | commands/queues/ |
 
 Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may be resized to 8 cores, but not to 12.
 

@@ -1,0 +1,1 @@
+"""Decodes the text of systemd's unit files. pins/unit_files.py reads them."""

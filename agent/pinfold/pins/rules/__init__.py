@@ -1,7 +1,5 @@
-"""What the host's systemd units and processes do by themselves, which pinning and evictions must respect.
+"""What a service's own settings and scripts do, which a pin must respect.
 
-confinement.py finds the units that are confined to certain CPUs, and own_affinity.py the processes that confine themselves.
-isolated_pins.py decides when the host leaves a pin's CPUs, and requested_affinity.py what its threads keep meanwhile.
-start_commands.py finds `taskset` in the commands of a service, whose scripts shell_words.py and shell_flow.py read.
-unit_graph.py decides which units stop and return with an evicted one.
+start_commands.py finds `taskset` and `numactl` in the commands of a service, whose scripts shell_words.py and shell_flow.py
+read. slice_settings.py finds what the service loses by leaving its slice, and slice_copies.py says how to restore that.
 """

@@ -1,4 +1,4 @@
-"""The scheduler extender's view of the cluster, and its answers. `pinfold.parts.scheduler` feeds it, and serializes the calls."""
+"""The scheduler extender's view of the cluster, and its answers. ../cluster.py feeds it, and serializes the calls."""
 
 from __future__ import annotations
 

@@ -1,11 +1,8 @@
-"""Queues on hosts without Kubernetes, where the agent is the only allocator.
+"""What a host without Kubernetes does with the queues' answers, which parts/queues/host/ computes.
 
-Start in `handler`, which takes part in the reconciliation. It asks a gate (`membership`) about each pod: `gate` answers from an
-accountant in the same process, and `claims` from a separate one. `overtaking` keeps room for the first pod of a
-queue, `review` checks the running pods again, and `advice` says why a pod waits.
+Start in handler.py, which takes part in the reconciliation. It asks a gate (membership.py) about each pod. overtaking.py keeps
+room for the first pod of a queue, review.py checks the running pods again, and advice.py says why a pod waits.
 
-`reclaim` decides on evictions, and `eviction_phases` follows them. `candidates` says which pods the node can evict, `deficits`
-what the reclaimer lacks, and `trial` whether it would fit.
-For `reclaim_rules`, `victims` searches for the pods to evict, `judge` applies the rules to each choice, and
-`branches` says how much a part of the queue tree may lose. `job_answer` shows the result to `pinfold queues reclaim`.
+reclaim.py decides on evictions, and eviction_phases.py follows them. candidates.py says which pods the node can evict, and
+trial.py whether the reclaimer would then fit. unit_graph.py decides which units stop and return with a victim.
 """

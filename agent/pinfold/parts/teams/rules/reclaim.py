@@ -1,6 +1,6 @@
 """Reclaim on a standalone host: which pods to evict for a waiting pod of another queue.
 
-The queues' rules say who may be evicted (reclaim_rules.py), and the node's own admission says whether that helps
+The queues' rules say who may be evicted (parts/queues/host/), and the node's own admission says whether that helps
 (candidates.py). One reclaim runs at a time. Its victims are released together, once all have stopped, and the reclaimer is
 admitted in the same reconciliation (`finish_reclaim`), so it finds the room that was simulated here.
 

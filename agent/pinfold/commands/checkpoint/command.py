@@ -29,6 +29,7 @@ from pinfold.checkpoints.formats.kubelet.show import (
 from pinfold.checkpoints.formats.state import NewerStateError
 from pinfold.checkpoints.recovery import RecoveryNote
 from pinfold.checkpoints.repair.apply import plan_repair, with_all_steps
+from pinfold.checkpoints.repair.output import encode_steps, render_steps
 from pinfold.checkpoints.store import NAME, StateStore
 from pinfold.commands.checkpoint.exporting import export_command
 from pinfold.commands.checkpoint.importing import import_command
@@ -41,7 +42,6 @@ from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.daemon.pins.confined_units import avoid_local_units
 from pinfold.errors import BadInputError
-from pinfold.status.formats.status_json import encode_steps, render_steps
 from pinfold.support.file_types import exists, is_file
 from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
 

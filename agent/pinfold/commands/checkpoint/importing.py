@@ -21,6 +21,7 @@ from pinfold.checkpoints.formats.kubelet.handover import (
     switched_off,
 )
 from pinfold.checkpoints.repair.apply import plan_safe_steps
+from pinfold.checkpoints.repair.output import encode_steps, render_steps
 from pinfold.checkpoints.repair.plan import Holders
 from pinfold.checkpoints.store import StateStore
 from pinfold.commands.common.options import add_config_options, add_sysroot_option, parse_config_overrides
@@ -39,7 +40,6 @@ from pinfold.model.text.plurals import format_count
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.reconcile.adoption import select_complete_records
 from pinfold.startup.kubelet_devices import migration_warnings
-from pinfold.status.formats.status_json import encode_steps, render_steps
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.file_types import exists
 from pinfold.support.output import print_line

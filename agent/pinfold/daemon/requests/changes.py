@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from pinfold.checkpoints.mode import Mode
+from pinfold.checkpoints.repair.output import encode_steps
 from pinfold.checkpoints.store import StateWriteError
 from pinfold.daemon.control.client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest, PinRejectedError
 from pinfold.daemon.control.server import ControlRequestError
@@ -48,7 +49,6 @@ from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import Refused
 from pinfold.reconcile.steps import Handlers
 from pinfold.reconcile.suspension import contain_errors
-from pinfold.status.formats.status_json import encode_steps
 from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 from pinfold.support.servers.health import HealthChecks

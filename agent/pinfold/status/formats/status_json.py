@@ -1,10 +1,9 @@
-"""Builds the JSON output of `pinfold status` and `pinfold checkpoint repair`."""
+"""Builds the JSON output of `pinfold status`."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from pinfold.checkpoints.formats.allocations import (
     block_objects,
@@ -12,7 +11,6 @@ from pinfold.checkpoints.formats.allocations import (
     encode_idle_cpus,
     encode_preferences,
 )
-from pinfold.checkpoints.repair.plan import RepairPlan, RepairRule
 from pinfold.enforcement.rules.intents import LoweredLimits
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.enforcement.rules.verification import (
@@ -359,25 +357,6 @@ def _encode_numa_memory(state: State, node: int, blocks: Sequence[tuple[str, Blo
         }
         for resource, table in (sorted(tables.memory.items()) if tables is not None else ())
     ]
-
-
-def encode_steps(plan: RepairPlan) -> list[dict[str, Any]]:
-    """Encode repair steps for `-o json`. The format is stable: `pods` has UIDs, and `cpus` is a kernel CPU list."""
-    return [
-        {"rule": str(step.rule), "safe": step.safe, "text": step.text, "pods": list(step.pods), "cpus": str(step.cpus)}
-        for step in plan.steps
-    ]
-
-
-def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -> Iterator[str]:
-    """Yield one line of text per checkpoint repair step, or "nothing to repair" if there are no steps."""
-    for step in steps:
-        done = "done " if applied else "safe " if step["safe"] else "waits"
-        if step["rule"] in (RepairRule.NO_ROOM, RepairRule.RESIZE_WAITS):
-            done = "stays"
-        yield f"{done} {step['rule']}: {step['text']}"
-    if not steps:
-        yield "nothing to repair"
 
 
 def select_problems(status: Status, kind: ProblemKind, pod: str = "") -> list[str]:

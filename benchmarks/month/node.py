@@ -32,12 +32,19 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.sources.listed_pods import _to_desired_pod
 from pinfold.policies.grants import fresh
-from pinfold.policies.memorymanager.shortage import CALM_SAMPLES, ByNode, Pool, Shortage, find_unused, update_shortages
+from pinfold.policies.memorymanager.missing_memory import (
+    CALM_SAMPLES,
+    ByNode,
+    MissingMemory,
+    Pool,
+    find_unused,
+    update_shortages,
+)
 from pinfold.policies.node_fit import PodAmounts
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.holding import WAIT, container_start_delay_reason
 from pinfold.reconcile.observation import Observation
-from pinfold.reconcile.steady import UnchangedPodTracker
+from pinfold.reconcile.start_waits import WAIT, container_start_delay_reason
+from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
 from pinfold.topology.machine import Machine
 from tests.docs.pages import ROOT, fenced
 from tests.policies.cpu_machines import regular
@@ -93,7 +100,7 @@ class Node:
         self._unchanged = UnchangedPodTracker()
         self._narrowing = Narrowing()
         self._unconfined: set[str] = set()  # the running Guaranteed pods that may use both NUMA nodes
-        self._shortages: Mapping[Pool, Shortage] = {}
+        self._shortages: Mapping[Pool, MissingMemory] = {}
 
     @property
     def state(self) -> State:

@@ -23,9 +23,9 @@ from pinfold.pods.formats.pods import decode_pod
 from pinfold.policies.managers import policy_in_force, start
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation
-from pinfold.reconcile.devices import misaligned
+from pinfold.reconcile.decision_log.node import decode_config, decode_machine
+from pinfold.reconcile.devices.assigned import misaligned
 from pinfold.reconcile.observation import Observation
-from pinfold.reconcile.records.node import decode_config, decode_machine
 
 NO_DISK = SimpleNamespace(path=Path("/nonexistent/pinfold_state"), files=FileOps(), save=lambda state: None)
 

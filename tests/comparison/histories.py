@@ -11,7 +11,7 @@ from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import State
 from pinfold.pods.formats.pods import encode_pod
-from pinfold.reconcile.records.decisions import encode_config, topology_record
+from pinfold.reconcile.decision_log.records import encode_config, topology_record
 from tests.harness.nodes import GIB, machine
 from tests.harness.pods import amounts
 from tests.harness.states import EPOCH

@@ -23,7 +23,7 @@ from pinfold.parts.queues.accounting.node_report import decode_report
 from pinfold.parts.queues.rules.charge import NANO, NO_AMOUNTS
 from pinfold.parts.teams.evictions_file import EvictionsFile
 from pinfold.policies.pods.cpu_preferences import granted_preferences
-from pinfold.reconcile.records.decisions import with_core_facts
+from pinfold.reconcile.decision_log.records import with_core_facts
 from pinfold.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
 from pinfold.support.parsing.fields import Field
 from tests.compatibility.stored import FIXTURES, as_text, assert_nothing_lost, cpus

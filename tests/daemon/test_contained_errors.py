@@ -51,9 +51,9 @@ PARTS = [  # a class stands for all of its methods
     "enforcement.affinities:AffinityReader.read_cgroups",
     "pins.unit_files:UnitFileReader.read_stamp",
     "policies.allocation.draft:parse_prediction",
-    "policies.avoidance:_Search",
+    "policies.host_units.avoidance:_Search",
     "explain.rules.waiting:WaitingPods.list_rejected_edits",
-    "reconcile.steps:admit_beside_claims",
+    "reconcile.steps.reconciliation:admit_beside_claims",
 ]
 
 
@@ -183,6 +183,6 @@ def test_agent_with_a_pin_is_not_ready_while_its_slice_cannot_be_checked(worker,
 
 
 def test_error_in_the_decision_itself_fails_the_readiness_check(worker, monkeypatch):
-    break_part(monkeypatch, "reconcile.steps:admit_pod")
+    break_part(monkeypatch, "reconcile.steps.reconciliation:admit_pod")
     worker.apply("db")
     assert "decision: internal error: ZeroDivisionError" in str(worker.health.problems())

@@ -25,7 +25,7 @@ from pinfold.parts.teams.review import QueueReview
 from pinfold.pins.inhibitor_links import list_inhibitors, set_inhibitors
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.source import SourceView
-from pinfold.reconcile.eviction import EvictionRule
+from pinfold.reconcile.eviction_timers import EvictionRule
 from tests.harness.agents import running
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed

@@ -30,11 +30,11 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.desired import ending
+from pinfold.reconcile.decision_log.records import SnapshotEncoder, decision_record
 from pinfold.reconcile.events import PodEvents
 from pinfold.reconcile.observation import Observation, Plan
-from pinfold.reconcile.records.decisions import SnapshotEncoder, decision_record
-from pinfold.reconcile.steady import UnchangedPodTracker
+from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
+from pinfold.reconcile.wanted_pods import ending
 from tests.harness.states import EPOCH
 from tests.policies.nodes import machine, managers, pod
 

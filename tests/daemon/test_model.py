@@ -33,7 +33,7 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.state import ResizeState, nodes_of
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.room import effective_reservations
+from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.topology.sysfs.capture import open_sysroot
 from tests.daemon.simulation import FAULTS, Simulation
 from tests.harness.machines import UNUSUAL, UNUSUAL_SHARED

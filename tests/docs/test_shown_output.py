@@ -44,7 +44,7 @@ def test_interference_page_shows_how_a_measurement_is_printed() -> None:
     [
         ("concepts/interference.md", "explain/rules/interference_causes.py", "of a CPU on"),
         ("concepts/interference.md", "explain/rules/interference_causes.py", "enable enforcement.hostIsolation"),
-        ("guides/troubleshooting.md", "reconcile/holding.py", "waiting for exclusive CPUs"),
+        ("guides/troubleshooting.md", "reconcile/start_waits.py", "waiting for exclusive CPUs"),
         ("guides/troubleshooting.md", "enforcement/rules/pin_health.py", "most recently below its limit"),
     ],
 )

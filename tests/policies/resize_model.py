@@ -32,7 +32,7 @@ from pinfold.policies.managers import ManagerConfig, start
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import Actuation
-from pinfold.policies.room import describe_blocking_pods, effective_reservations, free_for_new_pods
+from pinfold.policies.resize_reservations import describe_blocking_pods, effective_reservations, free_for_new_pods
 from pinfold.reconcile.decide import decide, settle
 from pinfold.reconcile.observation import Observation
 from tests.harness.machines import read_machine

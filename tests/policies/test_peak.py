@@ -13,7 +13,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.memorymanager.overflow import find_overflows
 from pinfold.policies.memorymanager.static import blocks_on
 from pinfold.policies.memorymanager.tables import charged_blocks, count
-from pinfold.policies.room import effective_reservations
+from pinfold.policies.resize_reservations import effective_reservations
 from tests.harness.nodes import GIB, memory_of, named
 from tests.harness.pods import guaranteed, init, sidecar
 from tests.policies.cpu_machines import regular

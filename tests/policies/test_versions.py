@@ -16,7 +16,7 @@ from pinfold.policies.cpumanager.static import pick_options
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.managers import start
 from pinfold.policies.pods.qos import qos_class
-from pinfold.reconcile.records.node import decode_config
+from pinfold.reconcile.decision_log.node import decode_config
 from pinfold.startup.preflight import setting_warnings
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.reader import read_topology

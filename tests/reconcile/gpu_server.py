@@ -12,8 +12,8 @@ from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.model.state import nodes_of
 from pinfold.policies.managers import policy_in_force, start
-from pinfold.reconcile.claim_admission import list_device_choices
-from pinfold.reconcile.devices import find_unpinned_cpus
+from pinfold.reconcile.devices.assigned import find_unpinned_cpus
+from pinfold.reconcile.devices.claim_admission import list_device_choices
 from tests.harness.claims import DRIVER
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed, sized

@@ -14,9 +14,9 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.devices import AlignmentCache
+from pinfold.reconcile.decision_log.records import decision_record, topology_record
+from pinfold.reconcile.devices.assigned import AlignmentCache
 from pinfold.reconcile.observation import DecisionKind, Observation, Plan
-from pinfold.reconcile.records.decisions import decision_record, topology_record
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import Context, answers
 from tests.harness.nodes import node

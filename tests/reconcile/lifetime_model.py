@@ -45,9 +45,9 @@ from pinfold.policies.managers import policy_in_force, start
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import Actuation
 from pinfold.policies.topologymanager.devices import device_hints
-from pinfold.reconcile.devices import misaligned
+from pinfold.reconcile.devices.assigned import misaligned
 from pinfold.reconcile.observation import Observation
-from pinfold.reconcile.steady import UnchangedPodTracker
+from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pinned_memory import check_worst_placement

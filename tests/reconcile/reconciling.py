@@ -14,7 +14,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import Observation, Plan, Refused
+from pinfold.reconcile.observation import Observation, Plan, RejectedPod
 from tests.harness.nodes import cpus_of, named, node
 from tests.harness.pods import guaranteed
 from tests.policies.cpu_machines import regular
@@ -28,7 +28,7 @@ class Node:
 
     managers: Managers = field(default_factory=lambda: node(regular(8)))
     room: NodeCapacity = ROOM
-    refused: Mapping[str, Refused] = field(default_factory=dict)
+    refused: Mapping[str, RejectedPod] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.state = State(Epoch(0, "0" * 16), grants=fresh(self.managers))

@@ -15,7 +15,7 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation, conditions
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import Decision, Observation, Refused
+from pinfold.reconcile.observation import Decision, Observation, RejectedPod
 from pinfold.topology.machine import CPUTopology
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app
@@ -43,7 +43,7 @@ class Node:
         self.managers, self.node = managers, node
         self.state = State(EPOCH, grants=fresh(managers))
         self.wanted: dict[str, Pod] = {}
-        self.refused: Mapping[str, Refused] = {}
+        self.refused: Mapping[str, RejectedPod] = {}
         self.now = 0.0
 
     def want(self, *pods: Pod) -> list[Decision]:

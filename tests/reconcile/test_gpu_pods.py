@@ -22,10 +22,10 @@ from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import policy_in_force, start
 from pinfold.policies.topologymanager.devices import device_hints
-from pinfold.reconcile import devices as device_marks
-from pinfold.reconcile import steps
-from pinfold.reconcile.devices import find_unpinned_cpus
+from pinfold.reconcile.devices import assigned as device_marks
+from pinfold.reconcile.devices.assigned import find_unpinned_cpus
 from pinfold.reconcile.observation import Observation
+from pinfold.reconcile.steps import reconciliation
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.harness.states import EPOCH
@@ -316,7 +316,7 @@ def test_pods_that_wait_for_new_allocations_share_one_search_for_unpinned_pods()
         mark = PodProblem("HardwareGone", "its CPUs are gone")
         pods = {uid: replace(record, degraded=mark) for uid, record in server.state.pods.items()}
         server.node.plan = replace(server.node.plan, state=replace(server.state, pods=pods))
-        with patch.object(steps, "find_unpinned_cpus", wraps=find_unpinned_cpus) as search:
+        with patch.object(reconciliation, "find_unpinned_cpus", wraps=find_unpinned_cpus) as search:
             server.node.reconcile(server.devices, *server.pods.values())
         return search.call_count
 

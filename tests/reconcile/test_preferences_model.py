@@ -16,7 +16,7 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, ContainerKind
 from pinfold.policies.managers import policy_in_force, start
-from pinfold.policies.room import free_for_new_pods
+from pinfold.policies.resize_reservations import free_for_new_pods
 from pinfold.topology.sysfs.capture import open_sysroot
 from tests.harness.machines import EVERY, UNUSUAL, UNUSUAL_SHARED
 from tests.harness.shared import SHARED

@@ -11,7 +11,7 @@ from pinfold.commands.status import format_node_status
 from pinfold.model.state import Resize, ResizeState, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
-from pinfold.policies.room import effective_reservations
+from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from pinfold.status.formats.status_json import AgentCondition, encode_status

@@ -54,7 +54,7 @@ from pinfold.model.text.plurals import format_count
 from pinfold.occupancy.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from pinfold.policies.managers import Managers, start, why_nothing_is_pinned
 from pinfold.policies.pods.required_plugins import find_pods_that_do_not_wait
-from pinfold.policies.pods.sources import source_traits
+from pinfold.policies.pods.source_kinds import source_traits
 from pinfold.startup.kubelet_devices import (
     check_device_alignment,
     check_plugin_registration,

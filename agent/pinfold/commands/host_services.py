@@ -26,7 +26,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.text.plurals import format_count, format_cpus
 from pinfold.pins import drop_in_files
 from pinfold.pins.drop_in_files import FileAction, FileChange
-from pinfold.policies.host_confinement import PROCESS, is_system_service
+from pinfold.policies.host_units.conflicts import PROCESS, is_system_service
 from pinfold.policies.managers import start
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import print_document, print_line, print_lines

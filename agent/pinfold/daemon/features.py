@@ -16,9 +16,9 @@ from pinfold.errors import AgentError
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.problems import Problem, describe_failure
 from pinfold.pods.sources.manifests import ManifestListing
+from pinfold.reconcile.handler_errors import SuspendedHandler
 from pinfold.reconcile.observation import Observation
-from pinfold.reconcile.steps import Handlers
-from pinfold.reconcile.suspension import SuspendedHandler
+from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 

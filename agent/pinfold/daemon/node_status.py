@@ -19,8 +19,8 @@ from pinfold.daemon.problems import ProblemReporter
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.policies.managers import isolcpus_warning
-from pinfold.reconcile.holding import find_held_pods
 from pinfold.reconcile.observation import Observation
+from pinfold.reconcile.start_waits import find_held_pods
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
 

@@ -12,7 +12,7 @@ from pinfold.enforcement.cgroups.files import CgroupFiles, KernelCgroupFiles, pa
 from pinfold.enforcement.rules.own_affinity import CgroupProcesses, find_own_affinities
 from pinfold.enforcement.rules.requested_affinity import CgroupAffinities
 from pinfold.model.cpuset import CPUListError, CPUSet, union
-from pinfold.policies.host_confinement import parent_cgroup
+from pinfold.policies.host_units.conflicts import parent_cgroup
 
 _KERNEL_THREAD = 0x00200000  # PF_KTHREAD, in the flags of /proc/PID/stat
 

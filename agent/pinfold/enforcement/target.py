@@ -23,10 +23,10 @@ from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
 from pinfold.policies.grants import holds
 from pinfold.policies.memorymanager.hugepages import count_hugepages
+from pinfold.policies.memorymanager.missing_memory import Pool, list_promises
 from pinfold.policies.memorymanager.overflow import Overflow, Owner, find_overflows, list_unpinned
-from pinfold.policies.memorymanager.shortage import Pool, list_promises
 from pinfold.policies.pods.partitions import Partitions
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.topology.machine import Machine
 
 

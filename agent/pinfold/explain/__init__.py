@@ -17,6 +17,7 @@ node, so that a command can try manifests in its own process.
 | whether a Kubernetes pod is evicted, and how often | rules/eviction_decision.py, rules/eviction_backoff.py |
 | the layout of the text | display/text.py |
 
-The eviction's decision is here because it first looks for a remedy. Its timers are in reconcile/eviction.py, and its requests
+The eviction's decision is here because it first looks for a remedy.
+Its timers are in reconcile/eviction_timers.py, and its requests
 in daemon/evictions/. The command is in commands/explain/.
 """

@@ -20,14 +20,14 @@ from pinfold.pods.formats.workloads.pod_templates import PodTemplate
 from pinfold.policies.managers import Managers, start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.reconcile.observation import Refused
-from pinfold.reconcile.records.decisions import (
+from pinfold.reconcile.decision_log.node import JSONObject, decode_config, decode_machine
+from pinfold.reconcile.decision_log.records import (
     decode_device_nodes,
     encode_config,
     encode_device_nodes,
     topology_record,
 )
-from pinfold.reconcile.records.node import JSONObject, decode_config, decode_machine
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.support.parsing.fields import Field
 
 
@@ -42,7 +42,7 @@ class AdmissionSnapshot:
     is_paused: bool = False
     devices: NodeDevices = NO_DEVICES
     queue_label: str = QUEUE_LABEL
-    rejected: tuple[Refused, ...] = ()  # the pods that wait for room
+    rejected: tuple[RejectedPod, ...] = ()  # the pods that wait for room
 
     def explain(self, templates: Iterable[PodTemplate], queues: QueuePreview | None = None) -> Iterator[Explanation]:
         """Simulate admitting the pods in order, and explain each result."""
@@ -132,5 +132,7 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             **devices["plain"],
         ),
         fields.get("queueLabel", QUEUE_LABEL),
-        tuple(Refused(decode_stored_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())),
+        tuple(
+            RejectedPod(decode_stored_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())
+        ),
     )

@@ -18,7 +18,7 @@ from pinfold.enforcement.rules.requested_affinity import (
 )
 from pinfold.isolation.settings import HostSettingError
 from pinfold.model.cpuset import CPUSet
-from pinfold.policies.host_confinement import Confinement
+from pinfold.policies.host_units.conflicts import Confinement
 
 _OTHER_NAMESPACE = 0  # in a cgroup's list, for a thread that the agent cannot see
 # The thread has exited, is a bound kernel thread, or has moved to a cgroup without these CPUs.

@@ -50,7 +50,7 @@ from pinfold.isolation.unit_settings import UnitReader, UnitSettings, UnitsPendi
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.problems import as_agent_error
 from pinfold.model.text.plurals import format_cpus
-from pinfold.policies.host_confinement import (
+from pinfold.policies.host_units.conflicts import (
     CONFLICT_HINT,
     Confinement,
     find_confinements,

@@ -22,7 +22,7 @@ from pinfold.errors import AgentError
 from pinfold.isolation.rules.cpus import DEFAULT_IRQ, AffinitySetting, IsolationTarget, Key, contains_workload_cgroup
 from pinfold.model.cpuset import CPUListError, CPUSet
 from pinfold.model.text.plurals import format_cpus
-from pinfold.policies.host_confinement import parent_cgroup
+from pinfold.policies.host_units.conflicts import parent_cgroup
 from pinfold.support.file_types import exists, is_dir
 from pinfold.support.process.own_pod import hint_for_deployment
 from pinfold.topology.sysfs.files import parse_mask

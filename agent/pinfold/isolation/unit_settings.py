@@ -36,7 +36,7 @@ from pinfold.pins.rules.start_commands import (
     read_environment_file,
 )
 from pinfold.pins.unit_files import RUNTIME_DIRECTORY, UnitFileReader, UnitFileScan, read_script
-from pinfold.policies.host_confinement import AFFINITY, ALLOWED_CPUS, PROCESS, Confinement
+from pinfold.policies.host_units.conflicts import AFFINITY, ALLOWED_CPUS, PROCESS, Confinement
 
 _TYPES = (*WITH_COMMANDS, ".slice")  # a scope exists only while it runs, so its cgroup shows its setting
 _CALL_SECONDS = 60.0  # systemd reads every unit file to list them

@@ -25,7 +25,7 @@ from pinfold.pins.formats.unit_files import (
     template_of,
 )
 from pinfold.pins.rules.start_commands import MAX_SCRIPT_CHARACTERS
-from pinfold.policies.host_confinement import AFFINITY
+from pinfold.policies.host_units.conflicts import AFFINITY
 
 RUNTIME_DIRECTORY = "run/systemd"  # a daemon-reload replaces the generators' directories in it
 _SEARCH_PATH = (  # systemd.unit(5), in order of precedence

@@ -6,7 +6,7 @@ The available amount can be less than the free amount:
 * Some CPUs must stay in the shared pool.
 * One container cannot have both isolated and ordinary CPUs.
 * A NUMA node whose memory is part of a multi-node allocation cannot also serve a single-node allocation.
-* Waiting resizes reserve CPUs and memory (`pinfold.policies.room`).
+* Waiting resizes reserve CPUs and memory (`pinfold.policies.resize_reservations`).
 * Without a kubelet, a pod must also fit the node's allocatable resources.
 * A paused agent allocates nothing.
 """
@@ -24,8 +24,8 @@ from pinfold.policies.cpumanager.whole_cores import whole_core_counts
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.node_fit import NodeCapacity, amount
-from pinfold.policies.refusal import SMTAlignmentError
-from pinfold.policies.room import free_for_new_pods
+from pinfold.policies.rejection import SMTAlignmentError
+from pinfold.policies.resize_reservations import free_for_new_pods
 
 
 def available(

@@ -17,6 +17,7 @@ from pinfold.model.cpuset import CPUSet, NodeMask, format_list, union_of
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import Affinity, Blocks, Grants, Obligation, PodRecord, nodes_of
 from pinfold.model.text.plurals import format_count, format_cpus
+from pinfold.policies.accepted_cpus import is_met, without_whole_cores
 from pinfold.policies.cpumanager.static import affine_cpus, numa_nodes_of
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests, has_slice
 from pinfold.policies.go_text import print_bytes
@@ -24,8 +25,7 @@ from pinfold.policies.grants import holds
 from pinfold.policies.managers import Managers
 from pinfold.policies.peak import find_init_shortage, sum_blocks
 from pinfold.policies.pods.cpu_preferences import granted_preferences
-from pinfold.policies.pods.sources import KUBELET_SOURCES
-from pinfold.policies.preferences import is_met, without_whole_cores
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.topologymanager.options import TopologyScope
 
 

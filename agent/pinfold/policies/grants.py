@@ -27,9 +27,11 @@ from pinfold.policies.memorymanager.static import MemoryManager, fresh_machine_s
 from pinfold.policies.memorymanager.tables import charged_blocks, count
 from pinfold.policies.peak import find_peak, list_init_containers, sum_blocks
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 
-RESERVED_UID = "/reserved"  # not a valid UID; the owner of the CPUs that `pinfold.policies.room` reserves
+RESERVED_UID = (
+    "/reserved"  # not a valid UID; the owner of the CPUs that `pinfold.policies.resize_reservations` reserves
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +286,7 @@ def without_reserved(grants: Grants, reservations: Iterable[ResizeReservation]) 
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
-    """Remove what `hold_back` and `pinfold.policies.room` have reserved, while keeping the pod's new allocation.
+    """Remove what `hold_back` and `pinfold.policies.resize_reservations` have reserved, while keeping the pod's new allocation.
 
     before: the node's allocations before the temporary reservation.
     held_back: the allocations with the temporary reservation.

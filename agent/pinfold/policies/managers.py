@@ -70,7 +70,7 @@ class ManagerConfig:
     min_shared_cpus: int | None = None
     # the CPUs of `isolcpus=`, if `node.isolatedCPUs` is `exclusive`
     isolated_cpus: CPUSet = field(default_factory=CPUSet)
-    # the CPUs of host units with CPUAffinity= or AllowedCPUs=, smallest set first; see `pinfold.policies.avoidance`
+    # the CPUs of host units with CPUAffinity= or AllowedCPUs=, smallest set first; see `pinfold.policies.host_units.avoidance`
     confined_cpus: tuple[CPUSet, ...] = ()
     # False if pods keep their CFS quota, as with `enforcement.podQuota: strict`, or have none; affects only warnings
     removes_pod_quotas: bool = True

@@ -16,7 +16,7 @@ from pinfold.model.state import PodPhase, PodRecord, ResizeState
 from pinfold.model.text.plurals import join_names
 from pinfold.policies.pods.partitions import counts_reserved_cpus
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.policies.refusal import Refusal, Shortage
+from pinfold.policies.rejection import LackOfRoom, RejectionError
 
 _NO_DEVICES_HINT = "devices are allocated by the kubelet's device plugins: create the pod through the API server"
 HELD_BY = "; held by "  # in a rejection message, separates the kubelet's text from the list of unfinished resizes
@@ -33,7 +33,7 @@ class NodeCapacity:
     has_kubelet: bool = False
 
 
-class OutOfResource(Refusal):
+class OutOfResource(RejectionError):  # noqa: N818 - named after the reasons `OutOfcpu` and `OutOfmemory`
     """A pod rejection because the node has too little of one resource left.
 
     reason: "OutOf" followed by the resource name.
@@ -47,7 +47,7 @@ class OutOfResource(Refusal):
         super().__init__(
             f"Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}",
             hint=_NO_DEVICES_HINT if is_device else "request less, or delete other pods",
-            shortage=None if is_device else Shortage(),
+            shortage=None if is_device else LackOfRoom(),
         )
         self.reason = f"OutOf{resource}"
         self.resource = resource

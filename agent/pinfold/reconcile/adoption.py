@@ -34,6 +34,7 @@ from pinfold.model.state import (
     State,
 )
 from pinfold.pods.desired import DesiredPod
+from pinfold.policies.accepted_cpus import is_met
 from pinfold.policies.cpumanager.static import CPUManager
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from pinfold.policies.grants import holds, remove
@@ -43,12 +44,11 @@ from pinfold.policies.memorymanager.static import blocks_on, fresh_machine_state
 from pinfold.policies.memorymanager.tables import charged_blocks, count
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.cpu_preferences import NO_PREFERENCES, usable_threads, valid_preferences, with_granted
-from pinfold.policies.preferences import is_met
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.desired import with_uids
-from pinfold.reconcile.observation import Decision, DecisionKind, Observation, Refused
-from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.observation import Decision, DecisionKind, Observation, RejectedPod
+from pinfold.reconcile.steps.reconciliation import Handlers
+from pinfold.reconcile.wanted_pods import with_uids
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ def recover(
     state: State,
     seen: Observation,
     running: Running,
-    refused: Mapping[str, Refused],
+    refused: Mapping[str, RejectedPod],
     handlers: Handlers = (),
 ) -> tuple[State, tuple[Decision, ...]]:
     """Add the running pods that are missing from the state, and return the new state and the decisions.

@@ -20,11 +20,11 @@ from pinfold.policies.grants import holds
 from pinfold.policies.pods.cpu_preferences import change_record
 from pinfold.policies.pods.metadata import with_queue_metadata_of
 from pinfold.policies.pods.qos import pod_qos
-from pinfold.policies.pods.sources import CONFIG_SOURCE, admitted_by_kubelet, source_traits
+from pinfold.policies.pods.source_kinds import CONFIG_SOURCE, admitted_by_kubelet, source_traits
 from pinfold.policies.resize.decide import describe
-from pinfold.policies.resize.pinned import PinnedResizeRefusal
+from pinfold.policies.resize.pinned import ResizeRejectionError
 from pinfold.policies.resize.state import same_sizes
-from pinfold.policies.room import waiting_target
+from pinfold.policies.resize_reservations import waiting_target
 
 PINS_KEPT = str(Reason.PINS_KEPT)
 RESIZE_SHORT = str(Reason.RESIZE_SHORT)
@@ -182,7 +182,7 @@ def _reuse_pod_if_resources_unchanged(previous: Pod | None, current: Pod | None)
     return previous if previous is not None and current is not None and same_sizes(previous, current) else current
 
 
-def describe_obstacle(refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> Difference:
+def describe_obstacle(refusal: ResizeRejectionError, lacks: tuple[Shortfall, ...]) -> Difference:
     """Explain why a pod's allocation could not be resized, for `pinfold.policies.marks.with_mark`."""
     text = describe_cause(str(refusal))
     if lacks:

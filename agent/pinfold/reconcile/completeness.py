@@ -15,9 +15,9 @@ from math import inf
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, State
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.pods.sources import admitted_by_kubelet, source_traits
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet, source_traits
 from pinfold.reconcile.beside_kubelet import is_static_pod
-from pinfold.reconcile.desired import without_record
+from pinfold.reconcile.wanted_pods import without_record
 
 SETTLE_SECONDS = 5.0  # a list that has not grown for this long is considered complete
 

@@ -21,11 +21,11 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.marks import awaits_replacement
 from pinfold.policies.memorymanager.overflow import list_unpinned
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import Actuation, in_progress, settled
-from pinfold.reconcile import resize_events, steps
-from pinfold.reconcile.desired import with_uids
-from pinfold.reconcile.devices import AlignmentCache, misaligned
+from pinfold.reconcile import resize_events
+from pinfold.reconcile.devices.assigned import AlignmentCache, misaligned
+from pinfold.reconcile.handler_errors import SuspendedHandler, contain_errors
 from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import (
     WAITING,
@@ -34,11 +34,12 @@ from pinfold.reconcile.observation import (
     Observation,
     Plan,
     ReconciliationScope,
-    Refused,
+    RejectedPod,
 )
 from pinfold.reconcile.pin_changes import with_pins
-from pinfold.reconcile.steps import Handlers, Reconciliation
-from pinfold.reconcile.suspension import SuspendedHandler, contain_errors
+from pinfold.reconcile.steps import admissions, known_pods, lost_allocations, reconciliation, resizes
+from pinfold.reconcile.steps.reconciliation import Handlers, Reconciliation
+from pinfold.reconcile.wanted_pods import with_uids
 
 _MAX_NAME_PREFIX = 236  # with its suffix, the name of a deleted pod has at most Kubernetes' 253 characters
 
@@ -48,7 +49,7 @@ def decide(
     node: NodeCapacity,
     state: State,
     seen: Observation,
-    refused: Mapping[str, Refused],
+    refused: Mapping[str, RejectedPod],
     *,
     retry: bool = False,
     amounts: PodAmounts | None = None,
@@ -97,8 +98,8 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
     run.uids = scope.uids
 
     known = with_uids(before, scope.wanted)  # new pods do not need a UID yet
-    steps.follow_known(run, known)
-    steps.release_unknown(run, known)
+    known_pods.follow_known(run, known)
+    known_pods.release_unknown(run, known)
     # a pod that replaces a just-terminated one of the same name gets a new UID
     waiting = {name: rejection.pod for name, rejection in run.rejected.items() if rejection.pod.uid not in before.pods}
     run.wanted = with_uids(run.state, scope.wanted, run.seen.fresh_uids, waiting)
@@ -108,29 +109,29 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
 
     grants = run.state.grants
     may_have_room = retry or run.released or run.resized
-    steps.place(run, retry=may_have_room)
-    steps.admit_new(run, run.wanted, run.rejected, retry=may_have_room)
+    admissions.place(run, retry=may_have_room)
+    admissions.admit_new(run, run.wanted, run.rejected, retry=may_have_room)
     while run.state.grants != grants:
         grants = run.state.grants
-        steps.retry_after_allocations(run)
+        admissions.retry_after_allocations(run)
 
-    steps.update_marks(run)
+    reconciliation.update_marks(run)
     after = before if run.state == before else replace(run.state, generation=before.generation + 1)
     return Plan(after, run.refused, tuple(run.decisions))
 
 
 def serve_running_pods(run: Reconciliation, *, retry: bool) -> None:
     """Give the free room to the pods that have lost a part of their allocation, and to the resizes."""
-    steps.replace_lost(run, retry=retry or run.released or run.resized)
+    lost_allocations.replace_lost(run, retry=retry or run.released or run.resized)
     grants = run.state.grants
     for handler, desired in run.postponed:
         ask([handler], methodcaller("change", run, desired))
-    steps.try_resizes(run, retry=retry)
+    resizes.try_resizes(run, retry=retry)
     while run.state.grants != grants:  # a resize and a pod that moves can each make room for the other
         grants = run.state.grants
-        steps.replace_lost(run, retry=True)
+        lost_allocations.replace_lost(run, retry=True)
         if run.state.grants != grants:
-            steps.try_resizes(run, retry=retry)
+            resizes.try_resizes(run, retry=retry)
 
 
 def _release_only_if_needed(seen: Observation, plan_without: Callable[..., Plan]) -> Plan:

@@ -12,9 +12,9 @@ from pinfold.model.state import CPUState, PodPhase, PodProblem, PodRecord, State
 from pinfold.model.text.plurals import format_numa_nodes
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.foreign_annotations import IRQ_BALANCING, disables_irq_balancing
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.splits import find_new_splits
-from pinfold.reconcile.devices import DEVICES_ELSEWHERE, is_awaiting
+from pinfold.reconcile.devices.assigned import DEVICES_ELSEWHERE, is_awaiting
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,9 @@ from pinfold.model.state import PodRecord, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.resize.decide import ResizeResult
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.observation import RejectedPod
 
-Run = TypeVar("Run")  # always `steps.Reconciliation`, whose module imports this one
+Run = TypeVar("Run")  # always `Reconciliation` in steps/reconciliation.py, whose module imports this one
 _T = TypeVar("_T")
 
 
@@ -31,7 +31,7 @@ class AdmissionHandler(Generic[Run]):
     def amend(self, desired: DesiredPod, record: PodRecord | None) -> DesiredPod | None:
         """Return a manifest with defaults filled in. `record` is that of the running pod with its name."""
 
-    def check_replacement(self, state: State, pod: Pod) -> Refused | None:
+    def check_replacement(self, state: State, pod: Pod) -> RejectedPod | None:
         """Return why an edited manifest, which fits the node, must not recreate the running pod with its UID."""
 
     def list_stopping(self, state: State) -> list[str] | None:
@@ -58,7 +58,7 @@ class AdmissionHandler(Generic[Run]):
         """Yield the desired pods in the order of admission. Each pod is decided before the next one is requested."""
         return wanted
 
-    def renew(self, run: Run, rejection: Refused) -> Refused | None:
+    def renew(self, run: Run, rejection: RejectedPod) -> RejectedPod | None:
         """Return a handler's earlier rejection if it still applies. Otherwise the pod is tried again."""
 
     def blocks_admission(self, run: Run, record: PodRecord, result: AdmissionResult) -> bool:
@@ -71,7 +71,7 @@ class AdmissionHandler(Generic[Run]):
     def advise(self, run: Run) -> None:
         """Update the messages and hints in `run.refused` for display. This run decides nothing."""
 
-    def is_provisional(self, state: State, rejection: Refused) -> bool:
+    def is_provisional(self, state: State, rejection: RejectedPod) -> bool:
         """Return whether work in progress may soon end a rejection, so that a client should wait for it."""
         return False
 

@@ -86,7 +86,7 @@ class WaitDetail:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class RejectedPod:
     """A desired pod that was rejected and has no allocation."""
 
     pod: Pod
@@ -102,7 +102,7 @@ class Refused:
         """Whether the pod could run if it had room. Other pods are evicted or kept waiting only for such a pod."""
         return not self.detail.lacks_unit and self.reason not in _NOT_ABOUT_ROOM
 
-    def after(self, last: Refused | None) -> Refused:
+    def after(self, last: RejectedPod | None) -> RejectedPod:
         """Return a copy of this rejection that also records the reasons of the previous rejection, `last`.
 
         If the pod has changed since then, this rejection is returned unchanged.
@@ -180,7 +180,7 @@ class Plan:
     """The result of a reconciliation: the next state, and the decisions that led to it."""
 
     state: State
-    refused: Mapping[str, Refused] = field(default_factory=dict)  # desired but not admitted, by "namespace/name"
+    refused: Mapping[str, RejectedPod] = field(default_factory=dict)  # desired but not admitted, by "namespace/name"
     decisions: tuple[Decision, ...] = ()
     misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> why its devices may not be aligned
     failures: Mapping[str, Exception] = field(default_factory=dict)  # the suspended admission handlers, by name

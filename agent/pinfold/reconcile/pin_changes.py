@@ -26,19 +26,19 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.resize.decide import ResizeResult, check_resize
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, check_pin_resize
+from pinfold.policies.resize.pinned import ResizeRejectionError, check_pin_resize
 from pinfold.policies.resize.state import answered, edited, same_sizes
-from pinfold.reconcile import steps
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
-from pinfold.reconcile.handlers import AdmissionHandler, ask
-from pinfold.reconcile.observation import Refused
-from pinfold.reconcile.preferences import (
+from pinfold.reconcile.granted_preferences import (
     follow_preferences,
     has_new_preferences,
     leaves_shared_pool,
     needs_new_cpus,
 )
-from pinfold.reconcile.steps import Handlers, Reconciliation
+from pinfold.reconcile.handlers import AdmissionHandler, ask
+from pinfold.reconcile.observation import RejectedPod
+from pinfold.reconcile.steps import known_pods, resizes
+from pinfold.reconcile.steps.reconciliation import Handlers, Reconciliation
 
 
 class PinHandler(AdmissionHandler[Reconciliation]):
@@ -53,7 +53,7 @@ class PinHandler(AdmissionHandler[Reconciliation]):
         if _is_moved(run, record, desired.pod):
             run.postponed.append((self, desired))
         else:
-            steps.follow_manifest(run, _update_pin_status(run, record, desired), desired)
+            known_pods.follow_manifest(run, _update_pin_status(run, record, desired), desired)
         return True
 
     def change(self, run: Reconciliation, desired: DesiredPod) -> None:
@@ -128,7 +128,7 @@ def change_as_a_whole(run: Reconciliation, desired: DesiredPod) -> None:
     run.decisions += changed.decisions
 
 
-def _apply_change(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:
+def _apply_change(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> RejectedPod | None:
     """Apply one change. If it is rejected, return the reason; `run` must then be discarded."""
     uid = record.pod.uid
     is_moved = _is_moved(run, record, desired.pod)
@@ -137,21 +137,21 @@ def _apply_change(run: Reconciliation, record: PodRecord, desired: DesiredPod) -
     if is_host_workload(uid):
         record = _update_pin_status(run, record, desired)
     pod = desired.pod
-    steps.record_manifest_resize(run, steps.update_manifest_metadata(run, record, desired), pod)
+    known_pods.record_manifest_resize(run, known_pods.update_manifest_metadata(run, record, desired), pod)
     record = run.state.pods[uid]
     if not is_moved and record.resize.desired is None:
         return None
     if run.seen.paused and holds(run.state.grants, uid):
-        return Refused(pod, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
+        return RejectedPod(pod, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
     record = replace(record, resize=replace(record.resize, desired=pod))
     free = run.state.grants if is_moved else run.free_for(record)
-    verdict = _decide_on_new_cpus(run, record, pod) if is_moved else steps.decide_in_place(run, record, pod, free)
+    verdict = _decide_on_new_cpus(run, record, pod) if is_moved else resizes.decide_in_place(run, record, pod, free)
     if verdict.state is not ResizeState.IN_PROGRESS:
-        return Refused(pod, verdict.reason, verdict.message, verdict.hint)
+        return RejectedPod(pod, verdict.reason, verdict.message, verdict.hint)
     after = answered(record, verdict)
     if is_moved:
         after = with_new_allocation(run.managers, verdict.grants, after, verdict.affinities)
-    steps.start_resize(run, after, verdict, free)
+    resizes.start_resize(run, after, verdict, free)
     return None
 
 
@@ -165,7 +165,7 @@ def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> Res
         try:
             if not is_lacking and not leaves_shared_pool(run.managers, grants, record, pod):
                 check_pin_resize(run.managers, grants, record.first, record.pod, pod)
-        except PinnedResizeRefusal as rejection:
+        except ResizeRejectionError as rejection:
             return ResizeResult(
                 ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=advise_on_rejected_resize(pod)
             )

@@ -15,17 +15,17 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.decide import decide_resize
 from pinfold.policies.resize.state import answered, edited
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.desired import goes_on
-from pinfold.reconcile.devices import alignment_notes
+from pinfold.reconcile.devices.assigned import alignment_notes
+from pinfold.reconcile.granted_preferences import has_new_preferences
 from pinfold.reconcile.observation import Observation, ReconciliationScope
-from pinfold.reconcile.preferences import has_new_preferences
 from pinfold.reconcile.queue_gate import Victim
-from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.steps.reconciliation import Handlers
+from pinfold.reconcile.wanted_pods import goes_on
 
 _NEED_EXCLUSIVE_RESIZE = ("guaranteed_pod_cpu_manager_static_policy", "guaranteed_pod_memory_manager_static_policy")
 

@@ -17,7 +17,7 @@ from pinfold.config.load import ConfigError
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError
 from pinfold.model.state import EMPTY_STATE, State
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
 
 class ForeignStateError(ConfigError):

@@ -30,7 +30,7 @@ from pinfold.model.problems import Problem
 from pinfold.occupancy.rules.shortage import find_shortages
 from pinfold.parts.device_plugin.feature import TokenAdvertiser
 from pinfold.podresources.server import PodResourcesServer
-from pinfold.reconcile.devices import requested_tokens
+from pinfold.reconcile.devices.assigned import requested_tokens
 from pinfold.startup.kubelet_devices import upstream_socket
 from pinfold.status.node_view import NodeSnapshots
 from pinfold.status.series import Counters

@@ -8,7 +8,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import ContainerKind, Pod, ResourceList, ResourceRequirements
 from pinfold.model.state import Grants
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
 from pinfold.policies.managers import Managers
 from pinfold.policies.topologymanager.options import TopologyScope

@@ -30,9 +30,9 @@ from pinfold.model.pod import ContainerKind
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import PodPhase, ResizeState, State
 from pinfold.occupancy.rules.shortage import REASONS
-from pinfold.occupancy.rules.values import Shortage
+from pinfold.occupancy.rules.values import PodShortage
 from pinfold.podresources.server import PodResourcesCallLabels
-from pinfold.policies.memorymanager.shortage import Pool
+from pinfold.policies.memorymanager.missing_memory import Pool
 from pinfold.status.series import Counters, Histogram, LabelValues, MetricDefinition
 from pinfold.support.servers.health import SourceHealth
 from pinfold.support.servers.routes import Request, Response, Route
@@ -65,7 +65,7 @@ class NodeMetricsInput:
     interference: NodeInterference = field(default_factory=NodeInterference)
     has_startup_taint: bool = False
     problems: Sequence[Problem] = ()  # those of `pinfold status`
-    shortages: Collection[Shortage] = ()
+    shortages: Collection[PodShortage] = ()
 
 
 def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:

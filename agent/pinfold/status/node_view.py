@@ -26,12 +26,12 @@ from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.occupancy.rules.report import OccupancyMaker
 from pinfold.occupancy.rules.values import Occupancy
 from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.shortage import Pool
+from pinfold.policies.memorymanager.missing_memory import Pool
 from pinfold.policies.memorymanager.widened import add_marks
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.cpu_limits import describe_lowered_limits
-from pinfold.reconcile.devices import alignment_notes
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.devices.assigned import alignment_notes
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import LocalWait
 from pinfold.status.formats.status_json import AgentCondition, Measurements, PodFacts, encode_status
 
@@ -43,7 +43,7 @@ class NodeView(AgentRuntimeStatus):
     state: State
     managers: Managers
     capacity: NodeCapacity
-    rejected: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
+    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # by "namespace/name"
     pending: Mapping[str, PendingPod] = field(default_factory=dict)  # the report's waiting pods, by UID
     waiting: WaitingPods | None = None  # brings the messages of `rejected` and `state` up to date
     evictions: tuple[Eviction, ...] = ()
@@ -68,7 +68,7 @@ class NodeView(AgentRuntimeStatus):
         return self.preview or self
 
     @property
-    def advised_rejections(self) -> Mapping[str, Refused]:
+    def advised_rejections(self) -> Mapping[str, RejectedPod]:
         """The rejections with their current messages and advice."""
         return self.rejected if self.waiting is None else self.waiting.advised
 

@@ -20,7 +20,7 @@ from pinfold.podresources.view import PodResourcesViewBuilder
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import ManagerConfig, policy_in_force, start
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.room import effective_reservations
+from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.status.formats.status_json import AgentCondition, encode_status
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized

@@ -11,8 +11,8 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import nodes_of
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.avoidance import with_confined_cpus
-from pinfold.policies.host_confinement import AFFINITY, Confinement
+from pinfold.policies.host_units.avoidance import with_confined_cpus
+from pinfold.policies.host_units.conflicts import AFFINITY, Confinement
 from tests.harness.state_managers import reconcile, rules, started
 from tests.policies.nodes import machine, managers, pod
 

@@ -12,7 +12,7 @@ from pinfold.commands.status import format_node_status
 from pinfold.daemon.observe.shared_limits import SharedLimitMeter
 from pinfold.model.cgroup_settings import Settings
 from pinfold.pods.formats.node_pods import decode_node_pod
-from pinfold.pods.formats.pod_messages import decode_pod_message
+from pinfold.pods.formats.protobuf_pods import decode_pod_message
 from pinfold.proto import core_v1_pb2
 from pinfold.tools.support_bundle.redaction import Redaction
 from tests.daemon.scripted_node import Node

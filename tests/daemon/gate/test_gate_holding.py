@@ -11,7 +11,7 @@ import pytest
 from pinfold.commands.status import filter_status, format_pod_table
 from pinfold.enforcement.formats.nri import Runtime
 from pinfold.proto import nri_v1alpha1_pb2 as nri
-from pinfold.reconcile.holding import ANNOTATION
+from pinfold.reconcile.start_waits import ANNOTATION
 from pinfold.status.display.interference import attach_measurements_to_pods
 from pinfold.status.display.page.pods import render_pods
 from pinfold.support.process.service_manager import ServiceManager

@@ -11,9 +11,9 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import PREFER_ISOLATED
 from pinfold.model.state import State
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.avoidance import with_confined_cpus
 from pinfold.policies.grants import fresh
-from pinfold.policies.host_confinement import AFFINITY, Confinement
+from pinfold.policies.host_units.avoidance import with_confined_cpus
+from pinfold.policies.host_units.conflicts import AFFINITY, Confinement
 from pinfold.policies.managers import start
 from pinfold.reconcile.decide import decide as decide_pods
 from pinfold.reconcile.observation import Observation, Plan

@@ -13,7 +13,7 @@ from pinfold.daemon.inbox import ChangedInput, ControlRequest
 from pinfold.daemon.publish.decision_log import DecisionLog
 from pinfold.errors import AgentError
 from pinfold.proto import podresources_v1_pb2 as v1
-from pinfold.reconcile.eviction import EvictionRule
+from pinfold.reconcile.eviction_timers import EvictionRule
 from pinfold.support.process.service_manager import ServiceManager
 from tests.daemon.state_files import newer_copy
 

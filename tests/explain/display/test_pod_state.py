@@ -10,7 +10,7 @@ from pinfold.explain.display.explanation import explain_each
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodProblem, Resize, ResizeState
 from pinfold.pods.desired import DesiredPod
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE
 from pinfold.status.node_view import NodeView
 from tests.harness.nodes import named
@@ -85,7 +85,7 @@ def test_pod_with_unconfined_memory_is_degraded() -> None:
 
 def test_pod_that_fits_but_is_not_admitted_yet_is_waiting() -> None:
     view = replace(
-        empty_view(), rejected={"default/db": Refused(DB, AWAITING_QUEUE, "the accountant has not answered")}
+        empty_view(), rejected={"default/db": RejectedPod(DB, AWAITING_QUEUE, "the accountant has not answered")}
     )
     found = view.explain(DB)
     note = "the pod is not admitted yet: the accountant has not answered"

@@ -24,8 +24,8 @@ from pinfold.model.isolation import Isolation
 from pinfold.model.pod import ContainerKind, Pod, PodStatus
 from pinfold.model.state import Epoch, Grants, PodProblem, PodRecord, State
 from pinfold.pods.formats.manifests import decode_manifests
-from pinfold.policies.admission.placements import placements
 from pinfold.policies.admission.pod import admit_pod
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers, start

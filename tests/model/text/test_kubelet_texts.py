@@ -10,7 +10,7 @@ from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.memorymanager.hugepages import HugepagesInUse, MissingHugepages
 from pinfold.policies.node_fit import OutOfResource
-from pinfold.policies.refusal import EmptyPodSharedPoolError, SMTAlignmentError
+from pinfold.policies.rejection import EmptyPodSharedPoolError, SMTAlignmentError
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import guaranteed
 from tests.policies.cpu_machines import regular

@@ -15,7 +15,7 @@ from pinfold.occupancy.annotations.allocations import ALLOCATIONS
 from pinfold.occupancy.annotations.publish import limit_node_annotations
 from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, PodPinning, PodState, decode_agent_status
 from pinfold.policies.topologymanager.devices import device_hints
-from pinfold.reconcile.records.decisions import decode_devices, encode_devices
+from pinfold.reconcile.decision_log.records import decode_devices, encode_devices
 from pinfold.support.parsing.fields import FieldError
 from tests.harness.nodes import node
 from tests.occupancy.cluster.agents import Worker

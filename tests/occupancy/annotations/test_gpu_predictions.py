@@ -26,8 +26,8 @@ from pinfold.parts.scheduler.rules.rebuilt_state import RebuiltState
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.room import waiting_target
-from pinfold.reconcile.devices import asks_for_a_place, misaligned, requested_tokens
+from pinfold.policies.resize_reservations import waiting_target
+from pinfold.reconcile.devices.assigned import asks_for_a_place, misaligned, requested_tokens
 from pinfold.reconcile.tokens.cpu_tokens import decide_tokens
 from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from tests.harness.claims import DRIVER

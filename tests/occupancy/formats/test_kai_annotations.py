@@ -19,7 +19,7 @@ from pinfold.occupancy.formats.node_resource_topology import encode_node_resourc
 from pinfold.occupancy.formats.report import encode_kai_annotations, encode_occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.policies.memorymanager.tables import count
-from pinfold.reconcile.devices import awaiting
+from pinfold.reconcile.devices.assigned import awaiting
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed
 from tests.harness.resize_histories import histories

@@ -10,7 +10,7 @@ import pytest
 
 from pinfold.model.state import PodRecord, Resize, ResizeState
 from pinfold.pods.formats.node_pods import container_id, decode_node_pod
-from pinfold.pods.formats.pod_messages import decode_pod_message
+from pinfold.pods.formats.protobuf_pods import decode_pod_message
 from pinfold.policies.resize.state import conditions as resize_conditions
 from pinfold.policies.resize.state import effective_requests
 from tests.harness.pods import spelt

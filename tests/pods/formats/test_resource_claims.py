@@ -12,14 +12,14 @@ from google.protobuf.json_format import ParseDict
 from pinfold.model.resource_claims import ClaimedDevice
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.formats.node_pods import decode_node_pod
-from pinfold.pods.formats.pod_messages import decode_pod_message
+from pinfold.pods.formats.protobuf_pods import decode_pod_message
 from pinfold.pods.formats.resource_claims import (
     decode_allocated_devices,
     decode_claim_references,
     decode_resource_slice,
 )
 from pinfold.proto.core_v1_pb2 import Pod
-from pinfold.reconcile.claimed_devices import index_slices, resolve_claims
+from pinfold.reconcile.devices.claimed import index_slices, resolve_claims
 from pinfold.support.parsing.fields import FieldError
 from tests.harness.claims import DRIVER, claim_object, claiming_pod, slice_object
 

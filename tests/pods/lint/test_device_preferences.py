@@ -18,7 +18,7 @@ from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.parts.queues.formats.queue_objects import decode_node
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.policies.managers import start
-from pinfold.reconcile.devices import misaligned
+from pinfold.reconcile.devices.assigned import misaligned
 from pinfold.reconcile.observation import Observation
 from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from tests.harness.extender_cluster import Cluster, pending
@@ -96,7 +96,7 @@ def test_misaligned_pod_gets_the_remedy(preferences, free, remedy):
 
 
 def test_pod_is_pinned_although_its_misalignment_cannot_be_described(monkeypatch):
-    monkeypatch.setattr("pinfold.reconcile.devices.add_misalignment_advice", lambda *_: 1 / 0)
+    monkeypatch.setattr("pinfold.reconcile.devices.assigned.add_misalignment_advice", lambda *_: 1 / 0)
     worker = cluster_with("1,2").worker
     asks = f"cpu=2 memory=1Gi {GPU}=1"
     worker.devices = replace(worker.devices, pods={"new": {"app": {GPU: (1,)}}})

@@ -12,7 +12,7 @@ from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.pods.sources.source import PodSourceRunner
 from pinfold.policies.pods import kai
 from pinfold.policies.pods.replicas import Workload, identify_workload
-from pinfold.reconcile import holding
+from pinfold.reconcile import start_waits
 from pinfold.reconcile.beside_kubelet import is_static_pod
 from tests.support.kube.servers import pod
 
@@ -69,7 +69,7 @@ def test_only_changes_of_plain_shared_pods_may_wait(before, after, expected):
     [
         *(
             ("annotations", key, True)
-            for key in (*PLACEMENT_ANNOTATIONS, CPU_PREFERENCES, holding.ANNOTATION, *PLATFORM)
+            for key in (*PLACEMENT_ANNOTATIONS, CPU_PREFERENCES, start_waits.ANNOTATION, *PLATFORM)
         ),
         ("annotations", f"{HIDE_HYPERTHREADS}/container.main", True),
         *(("labels", key, True) for key in (QUEUE_LABEL, kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL)),

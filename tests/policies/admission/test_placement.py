@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import Pod
-from pinfold.policies.admission.placements import Placement, placements
+from pinfold.policies.allocation.container_resources import Placement, placements
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.managers import Managers
 from tests.harness.nodes import GIB, PODS_ON, admitted, named, node

@@ -13,7 +13,7 @@ from pinfold.model.state import CPUState, Grants, MemoryBlock
 from pinfold.policies.allocation.scopes import admit, check_minimum_shared_pool
 from pinfold.policies.eligibility import exclusive_requests
 from pinfold.policies.grants import container_started, fresh, remove
-from pinfold.policies.refusal import AllocationError
+from pinfold.policies.rejection import AllocationError
 from pinfold.policies.topologymanager.devices import DeviceHints
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.topology.machine import CPUTopology

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pinfold.policies.admission.referral import with_referral
+from pinfold.policies.admission.rejection_hints import with_referral
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.topologymanager.devices import DeviceHints

@@ -9,7 +9,7 @@ from pinfold.model.pod import Container
 from pinfold.model.state import Blocks
 from pinfold.policies.allocation.pod_level import check_shared_pool, slice_cpus, slice_memory
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
-from pinfold.policies.refusal import EmptyPodSharedPoolError
+from pinfold.policies.rejection import EmptyPodSharedPoolError
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, init, sidecar
 from tests.policies.cpu_machines import regular

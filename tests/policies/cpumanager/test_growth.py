@@ -11,7 +11,7 @@ from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
 from pinfold.policies.cpumanager.growth import grow, shrink
 from pinfold.policies.cpumanager.options import StaticOptions
 from pinfold.policies.cpumanager.static import CPUManager, allocate, reserve
-from pinfold.policies.refusal import SMTAlignmentError
+from pinfold.policies.rejection import SMTAlignmentError
 from pinfold.topology.machine import CPUTopology
 from tests.policies.cpu_machines import drawn, regular
 

@@ -20,7 +20,7 @@ from pinfold.policies.cpumanager.static import (
     reserve,
     reusable_after,
 )
-from pinfold.policies.refusal import SMTAlignmentError
+from pinfold.policies.rejection import SMTAlignmentError
 from pinfold.topology.machine import CPUTopology
 from tests.harness.pods import app
 from tests.policies.cpu_machines import drawn, regular

@@ -16,7 +16,7 @@ from pinfold.model.state import Epoch, FirstGrant, State
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.available import available
 from pinfold.policies.grants import fresh
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_pinned
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_pinned
 from tests.harness.nodes import PODS_ON, admitted, named, node
 from tests.harness.pods import app, guaranteed, sized
 from tests.policies.cpu_machines import drawn
@@ -79,7 +79,7 @@ def resized(managers, grants, first, old, new):
     floor = FirstGrant(first.cpu.entries["p"], {}, first.cpu.pod_entries.get("p"), None)
     try:
         return resize_pinned(managers, grants, floor, old, new).grants
-    except PinnedResizeRefusal:
+    except ResizeRejectionError:
         return None
 
 

@@ -11,7 +11,7 @@ from pinfold.model.state import MemoryBlock, nodes_of
 from pinfold.policies.memorymanager.growth import bytes_of, containing, growth_hints, replace_blocks, staying_hints
 from pinfold.policies.memorymanager.placement import has_free
 from pinfold.policies.memorymanager.static import MachineState
-from pinfold.policies.refusal import AllocationError
+from pinfold.policies.rejection import AllocationError
 from pinfold.policies.topologymanager.hints import CapacityHints, Hint
 from pinfold.policies.topologymanager.providers import memory_family
 from tests.policies.topologymanager.hint_machines import GIB, families, memory_machines, memory_node, requests

@@ -8,7 +8,7 @@ from pinfold.model.cpuset import node_mask
 from pinfold.model.state import NUMANodeState
 from pinfold.policies.memorymanager.placement import allocate_memory, check_page_sizes
 from pinfold.policies.memorymanager.static import charge, fresh_machine_state, reserve
-from pinfold.policies.refusal import AllocationError
+from pinfold.policies.rejection import AllocationError
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.topology.machine import Machine
 from tests.harness.nodes import GIB

@@ -12,7 +12,7 @@ from pinfold.model.state import PodRecord, Resize, ResizeState
 from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import effective_requests
-from pinfold.reconcile.records.decisions import decision_record, topology_record
+from pinfold.reconcile.decision_log.records import decision_record, topology_record
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, sized, spelt
 from tests.policies.cpu_machines import regular

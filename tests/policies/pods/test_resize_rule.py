@@ -15,7 +15,7 @@ from pinfold.model.versions import ResizeRule
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import effective_requests
-from pinfold.reconcile.records.decisions import SnapshotEncoder, decision_record, topology_record
+from pinfold.reconcile.decision_log.records import SnapshotEncoder, decision_record, topology_record
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, init, sized, spelt
 from tests.policies.cpu_machines import regular

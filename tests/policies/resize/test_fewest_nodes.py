@@ -13,7 +13,7 @@ from pinfold.model.cpuset import CPUSet, node_ids, union
 from pinfold.model.state import CPUState, FirstGrant, Grants
 from pinfold.policies.eligibility import exclusive_requests
 from pinfold.policies.managers import ManagerConfig, start
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_freely
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_freely
 from tests.harness.nodes import machine, named
 from tests.harness.pods import guaranteed, sized
 from tests.policies.cpu_machines import regular
@@ -102,7 +102,7 @@ def test_no_other_choice_has_fewer_sockets_or_numa_nodes(policy, seeds):
         spans = [span(topology, cpus) for cpus in choices]
         try:
             after = resize(managers, held, free, total, CPUSet.of(list(held)[: random.choice([2, 6, None])]))
-        except PinnedResizeRefusal:
+        except ResizeRejectionError:
             assert (policy, is_increase) == ("restricted", True), f"seed {seed}"
             continue
         if policy == "restricted" and is_increase:  # it allows only as many NUMA nodes as an empty machine needs

@@ -10,8 +10,8 @@ import pytest
 from pinfold.model.pod import Pod
 from pinfold.model.state import FirstGrant
 from pinfold.policies.grants import fresh, holds
-from pinfold.policies.refusal import EmptyPodSharedPoolError
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, alone, resize_pinned
+from pinfold.policies.rejection import EmptyPodSharedPoolError
+from pinfold.policies.resize.pinned import ResizeRejectionError, alone, resize_pinned
 from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed, init, sized
 from tests.policies.cpu_machines import regular
@@ -26,10 +26,10 @@ def pod_with_pod_level_resources(cpus: str, memory: str = "8Gi", *, main: str = 
     return named("p", guaranteed(main, main_memory, name="main"), app(name="side"), resources=sized(amounts, amounts))
 
 
-def resize_rejection(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedResizeRefusal:
+def resize_rejection(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> ResizeRejectionError:
     """Return the rejection of this resize when the initial allocation is unknown."""
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **config)
-    with pytest.raises(PinnedResizeRefusal) as caught:
+    with pytest.raises(ResizeRejectionError) as caught:
         resize_pinned(managers, admitted(managers, old, *beside), FirstGrant(), old, new)
     return caught.value
 
@@ -232,7 +232,7 @@ def test_memory_only_resize_skips_full_pcpus_check() -> None:
 def test_partial_core_rejection_suggests_valid_count() -> None:
     managers = node(regular(16, smt=2), feature_gates=EXCLUSIVE, cpu_options={"full-pcpus-only": "true"})
     pod = named("p", guaranteed("2"))
-    with pytest.raises(PinnedResizeRefusal) as caught:
+    with pytest.raises(ResizeRejectionError) as caught:
         resize_pinned(managers, admitted(managers, pod), FirstGrant(), pod, sizes(pod, cpu(3)))
     assert caught.value.hint.startswith("request a multiple of 2 CPUs")
 

@@ -12,7 +12,7 @@ from pinfold.model.pod import Pod
 from pinfold.model.state import FirstGrant, Grants
 from pinfold.policies.grants import refit
 from pinfold.policies.managers import Managers
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_pinned
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_pinned
 from tests.harness.nodes import admitted, cpus_of, memory_of, named, node
 from tests.harness.pods import app, guaranteed, sized
 from tests.policies.cpu_machines import regular
@@ -40,7 +40,7 @@ def pod_with_pod_level_resources(cpus: str = "4", memory: str = "4Gi") -> Pod:
 def resize_after_config_change(
     before: dict[str, Any], after: dict[str, Any], old: Pod, new: Pod
 ) -> tuple[Grants, Grants]:
-    """Return the pod's allocation under the new configuration, before and after the resize. Raises PinnedResizeRefusal."""
+    """Return the pod's allocation under the new configuration, before and after the resize. Raises ResizeRejectionError."""
     managers = managers_with_config(**after)
     held = refit(managers, admitted(managers_with_config(**before), old))
     return held, resize_pinned(managers, held, FirstGrant.of(held, "p"), old, new).grants
@@ -62,7 +62,7 @@ def resize_after_config_change(
     ],
 )
 def test_pod_keeps_its_cpus_after_cpu_policy_becomes_none(rules: dict[str, Any], old: Pod, new: Pod, held: str) -> None:
-    with pytest.raises(PinnedResizeRefusal) as caught:
+    with pytest.raises(ResizeRejectionError) as caught:
         resize_after_config_change({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
     assert f"pod p keeps the exclusive CPUs {held} until it terminates" in str(caught.value)
     assert (caught.value.never, caught.value.reason) == (True, "cpu_manager_policy_none")
@@ -144,7 +144,7 @@ def test_pod_level_allocation_can_grow_after_topology_scope_changes(after: dict[
 def test_pod_level_allocation_keeps_initial_size_after_scope_change(
     after: dict[str, Any], new: Pod, reason: str
 ) -> None:
-    with pytest.raises(PinnedResizeRefusal) as caught:
+    with pytest.raises(ResizeRejectionError) as caught:
         resize_after_config_change({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_with_pod_level_resources(), new)
     assert (caught.value.reason, caught.value.never) == (reason, True)
 
@@ -178,7 +178,7 @@ def test_resize_keeps_initial_cpus_after_any_config_change(
 ) -> None:
     try:
         held, got = resize_after_config_change(before, after, kind(*old), kind(*new))
-    except PinnedResizeRefusal:
+    except ResizeRejectionError:
         return
     for name, cpus in held.cpu.entries.get("p", {}).items():
         assert cpus <= got.cpu.entries["p"][name] or name in held.cpu.pod_entries

@@ -10,7 +10,7 @@ import pytest
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import FirstGrant, ResizeState, Shortfall
 from pinfold.policies.grants import refit
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_pinned
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_pinned
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.topology.machine import CPUTopology
 from tests.harness.nodes import GIB, admitted, cpus_of, memory_of, named, node
@@ -259,7 +259,7 @@ def test_pod_scope_aligns_scale_up_using_total_pod_request(scope: str, affinity:
     grants = admitted(managers, pod)
     assert cpus_of(grants) == "p/app=1-4 p/b=5-6 shared=0,7-15"
     if affinity is None:
-        with pytest.raises(PinnedResizeRefusal) as caught:
+        with pytest.raises(ResizeRejectionError) as caught:
             resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(7)))
         assert caught.value.reason == "TopologyAffinityError"
     else:
@@ -288,7 +288,7 @@ def test_topology_policy_rejects_memory_increase_beyond_numa_node(scope: str) ->
         topology_scope=scope,
     )
     pod, other = named("p", guaranteed("2", "4Gi")), named("q", guaranteed("1", "8Gi"))
-    with pytest.raises(PinnedResizeRefusal) as caught:
+    with pytest.raises(ResizeRejectionError) as caught:
         resize_pinned(managers, admitted(managers, pod, other), FirstGrant(), pod, sizes(pod, cpu(2, "10Gi")))
     assert (caught.value.never, caught.value.reason) == (False, "TopologyAffinityError")
 
@@ -342,7 +342,7 @@ def test_pod_cannot_shrink_when_initial_allocation_is_unknown() -> None:
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
     grants = admitted(managers, pod)
-    with pytest.raises(PinnedResizeRefusal, match="below its initial allocation of 4") as caught:
+    with pytest.raises(ResizeRejectionError, match="below its initial allocation of 4") as caught:
         resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(2)))
     assert caught.value.never
     grown = resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(6))).grants

@@ -9,7 +9,7 @@ import pytest
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import FirstGrant, Grants, ResizeState, Shortfall
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_pinned
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_pinned
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.reconcile.decide import start_container
 from tests.harness.nodes import GIB, admitted, cpus_of, memory_of, named
@@ -220,7 +220,7 @@ def test_restricted_policy_blocks_misaligned_pod_only_from_scaling_up(after: Pod
     strict = managed(regular(8, numa=2), topology_policy="restricted", **APART)
     first = FirstGrant.of(held, "b")
     if expected is None:
-        with pytest.raises(PinnedResizeRefusal, match="cannot be allocated with Topology locality"):
+        with pytest.raises(ResizeRejectionError, match="cannot be allocated with Topology locality"):
             resize_pinned(strict, held, first, pod_with_pod_level_resources(2, 1), after)
     else:
         assert cpus_of(resize_pinned(strict, held, first, pod_with_pod_level_resources(2, 1), after).grants).startswith(

@@ -18,7 +18,7 @@ from pinfold.policies.eligibility import exclusive_requests
 from pinfold.policies.grants import fresh, refit, remove
 from pinfold.policies.managers import Managers
 from pinfold.policies.peak import list_init_containers, sum_blocks
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_pinned
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_pinned
 from pinfold.policies.topologymanager.options import TopologyPolicyName
 from tests.harness.examples import given_shared
 from tests.harness.resize_histories import edits
@@ -54,7 +54,7 @@ def try_resize(managers: Managers, grants: Grants, one: Running, desired: Pod) -
         return None  # the API server would not accept this as a resize
     try:
         return resize_pinned(managers, grants, one.first, one.pod, desired).grants
-    except PinnedResizeRefusal:
+    except ResizeRejectionError:
         return None
 
 
@@ -228,7 +228,7 @@ def test_deferred_resize_would_fit_on_otherwise_empty_node(history: Any, data: s
     one = running[uid]
     try:
         resize_pinned(managers, grants, one.first, one.pod, desired)
-    except PinnedResizeRefusal as refusal:
+    except ResizeRejectionError as refusal:
         for other in running:
             if other != uid:
                 grants = remove(managers, grants, other)

@@ -15,6 +15,14 @@ from pinfold.policies.topologymanager import search as hint_narrowest
 from pinfold.policies.topologymanager import search as hint_preferred
 from pinfold.policies.topologymanager import search as hint_search
 from pinfold.policies.topologymanager.distances import NUMADistances, numa_distances
+from pinfold.policies.topologymanager.hint_tables import (
+    TableSearch,
+    Universe,
+    hint_table,
+    intersections,
+    numbers,
+    table_of,
+)
 from pinfold.policies.topologymanager.hints import (
     CapacityHints,
     Hint,
@@ -27,7 +35,6 @@ from pinfold.policies.topologymanager.merge import merge
 from pinfold.policies.topologymanager.options import TopologyPolicy, TopologyPolicyName
 from pinfold.policies.topologymanager.packing import Budget, BudgetExhaustedError
 from pinfold.policies.topologymanager.search import CommonMasks, narrowest, narrowest_size
-from pinfold.policies.topologymanager.tables import TableSearch, Universe, hint_table, intersections, numbers, table_of
 from tests.policies.topologymanager.hint_machines import distances, families, flat_distances, offers, socket_distances
 
 

@@ -9,7 +9,7 @@ import pytest
 from pinfold.checkpoints.formats.state import decode_blocks, decode_set
 from pinfold.model.cpuset import MAX_NODES
 from pinfold.model.devices import PodDevices
-from pinfold.reconcile.records.decisions import decode_devices, encode_devices
+from pinfold.reconcile.decision_log.records import decode_devices, encode_devices
 from pinfold.support.parsing.fields import Field, FieldError, numbered
 
 DOCUMENT = {"n": -1, "flag": 1, "truth": True, "list": {}, "map": [], "text": 7, "nothing": None, 3: "x"}

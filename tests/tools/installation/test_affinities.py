@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.policies.host_confinement import AFFINITY, Confinement
+from pinfold.policies.host_units.conflicts import AFFINITY, Confinement
 from pinfold.tools.installation.affinities import (
     ThreadCPUs,
     decide_affinity,

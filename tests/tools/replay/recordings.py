@@ -13,8 +13,8 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.observation import Observation, Refused
-from pinfold.reconcile.records.decisions import can_follow, decision_record, topology_record
+from pinfold.reconcile.decision_log.records import can_follow, decision_record, topology_record
+from pinfold.reconcile.observation import Observation, RejectedPod
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import Context, answer
 from tests.harness.nodes import PODS_ON, node
@@ -31,7 +31,7 @@ def record_iterations(
     machine = topology_record(managers.machine)
     yield machine
     state, start = State(Epoch(0, "0" * 16), grants=fresh(managers)), ""
-    refused: Mapping[str, Refused] = {}
+    refused: Mapping[str, RejectedPod] = {}
     for number, pods in enumerate(wanted):
         plan = decide(managers, ROOM, state, Observation(pods, **seen), refused)
         follows = can_follow(plan.decisions)

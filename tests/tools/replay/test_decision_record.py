@@ -14,9 +14,9 @@ from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, Grants, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
-from pinfold.reconcile.devices import DEVICES_AWAITED
+from pinfold.reconcile.decision_log.records import can_follow, decision_record
+from pinfold.reconcile.devices.assigned import DEVICES_AWAITED
 from pinfold.reconcile.observation import Decision, DecisionKind
-from pinfold.reconcile.records.decisions import can_follow, decision_record
 from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized

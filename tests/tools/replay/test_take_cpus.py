@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet
-from pinfold.reconcile.records.node import decode_machine
+from pinfold.reconcile.decision_log.node import decode_machine
 from pinfold.tools.replay import take_cpus, topology
 from pinfold.tools.replay.runner import Context
 from tests.harness.shared import KUBELET, records

@@ -48,7 +48,7 @@ from pinfold.model.state import (
     State,
 )
 from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_pod, migrate_facts
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.support.parsing.fields import Field, FieldError, integer, mapping, numbered, text
 from pinfold.support.parsing.json_text import JSONText, compact, encode_member, encode_object, join_object_members
 

@@ -33,11 +33,11 @@ from pinfold.policies.memorymanager.static import fresh_machine_state
 from pinfold.policies.memorymanager.tables import count
 from pinfold.policies.pods.cpu_preferences import grant_preferences
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.resize.feasibility import assume_devices
 from pinfold.policies.resize.granted import resize_granted
 from pinfold.policies.resize.pinned import alone
-from pinfold.policies.room import effective_reservations
+from pinfold.policies.resize_reservations import effective_reservations
 
 Losses = Mapping[str, Sequence[Difference]]  # by pod UID
 # pod UID -> the devices beside which to try the pod in turn. Other pods' devices are assumed to be where they were aligned.

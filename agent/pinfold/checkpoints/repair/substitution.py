@@ -17,6 +17,7 @@ from pinfold.model.devices import DeviceNodes, PodDevices
 from pinfold.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, ResourceRequirements
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import CPUState, FirstGrant, Grants, MemoryState, PodRecord, State, nodes_of
+from pinfold.policies.accepted_cpus import with_whole_cores
 from pinfold.policies.allocation.demands import POD_SHARED_POOL, choose_slices, find_demands, serve_demands
 from pinfold.policies.allocation.locality import find_followed_devices, find_gpu_nodes
 from pinfold.policies.cpumanager.division import grow_like
@@ -26,9 +27,8 @@ from pinfold.policies.eligibility import exclusive_requests, has_slice
 from pinfold.policies.grants import substitute_cpus
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.cpu_preferences import granted_preferences, with_granted
-from pinfold.policies.preferences import with_whole_cores
 from pinfold.policies.resize.granted import as_best_effort, list_without_narrow_core
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, resize_freely
+from pinfold.policies.resize.pinned import ResizeRejectionError, resize_freely
 from pinfold.policies.topologymanager.options import TopologyScope
 
 
@@ -180,13 +180,13 @@ def _refill(work: CPUState, part: _Part, region: CPUSet) -> CPUState:
     for count in range(min(len(part.cpus), len(part.held(work) | free)), len(part.held(work)), -1):
         for start in (work, *reduced):
             for pool in pools:
-                with suppress(PinnedResizeRefusal):
+                with suppress(ResizeRejectionError):
                     return _resize(start, part, count, region & pool)
     return work
 
 
 def _resize(work: CPUState, part: _Part, count: int, region: CPUSet) -> CPUState:
-    """Resize a stand-in for the pod, whose containers are its parts. Raises PinnedResizeRefusal."""
+    """Resize a stand-in for the pod, whose containers are its parts. Raises ResizeRejectionError."""
     counts = {name: len(cpus) for name, cpus in work.entries.get(part.pod.uid, {}).items() if cpus}
     containers = []
     for name, size in (counts | {part.name: count}).items():

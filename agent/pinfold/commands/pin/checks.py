@@ -24,7 +24,7 @@ from pinfold.pins import services
 from pinfold.pins.formats.unit_files import unit_cgroup
 from pinfold.pins.service_affinity import AgentKnowledge, check_own_cpus
 from pinfold.pods.formats.manifests import decode_manifests
-from pinfold.policies.memorymanager.shortage import count_bytes_to_move, sum_available, sum_on_nodes
+from pinfold.policies.memorymanager.missing_memory import count_bytes_to_move, sum_available, sum_on_nodes
 
 
 def check_required_resources(limits: Mapping[str, Quantity], *, needs_memory: bool) -> None:

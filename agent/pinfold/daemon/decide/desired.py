@@ -15,8 +15,8 @@ from pinfold.daemon.decide.state import NodeRules, StateManager
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
-from pinfold.policies.avoidance import with_confined_cpus
-from pinfold.policies.host_confinement import Confinement
+from pinfold.policies.host_units.avoidance import with_confined_cpus
+from pinfold.policies.host_units.conflicts import Confinement
 
 
 class RulesSource(Protocol):

@@ -33,19 +33,19 @@ from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.state import PodProblem, PodRecord, PolicyInForce, State
 from pinfold.occupancy.rules.report import bound_pods
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.avoidance import allocates_new_cpus
+from pinfold.policies.host_units.avoidance import allocates_new_cpus
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.resize.state import Actuation
 from pinfold.reconcile.adoption import Running, recover
 from pinfold.reconcile.beside_kubelet import find_unsaved_resizes
-from pinfold.reconcile.claim_admission import list_device_choices
 from pinfold.reconcile.decide import decide, settle, start_container
-from pinfold.reconcile.devices import AlignmentCache, are_devices_known, find_unpinned_cpus
-from pinfold.reconcile.observation import Decision, Observation, Plan, Refused
-from pinfold.reconcile.steps import Handlers
-from pinfold.reconcile.suspension import contain_hint_errors
+from pinfold.reconcile.devices.assigned import AlignmentCache, are_devices_known, find_unpinned_cpus
+from pinfold.reconcile.devices.claim_admission import list_device_choices
+from pinfold.reconcile.handler_errors import contain_hint_errors
+from pinfold.reconcile.observation import Decision, Observation, Plan, RejectedPod
+from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BackgroundCall, BoundedCalls
 
@@ -182,7 +182,7 @@ class StateManager:
         self.recovery = RecoveryNote(self.directory, store.files)
         self.snapshot = Snapshot(state, rules, self._mode_file.mode)
         self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
-        self.rejected: Mapping[str, Refused] = {}
+        self.rejected: Mapping[str, RejectedPod] = {}
         self.failures: Mapping[str, Exception] = {}  # the admission handlers that the last decision has suspended
         self.failed_hints: Mapping[str, Exception] = {}  # the placement hints that the last allocation had to ignore
         self.misaligned: Mapping[str, PodProblem] = {}  # pods whose devices and CPUs are not NUMA-aligned, by UID

@@ -49,7 +49,7 @@ from pinfold.isolation.watch import FILE_CHANGES, NEW_CHILDREN, REMOVED_CHILDREN
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import Problem
 from pinfold.model.status_keys import HostIsolationEntry, IsolationPart
-from pinfold.policies.host_confinement import ALLOWED_CPUS, Confinement, parent_cgroup
+from pinfold.policies.host_units.conflicts import ALLOWED_CPUS, Confinement, parent_cgroup
 from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.process.worker import Worker

@@ -29,10 +29,10 @@ from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.replicas import ReplicaListing, Workload, identify_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.events import PodEvent
-from pinfold.reconcile.eviction import EvictionRule, find_defect, next_eviction, waiting_since
-from pinfold.reconcile.observation import Observation, Refused
+from pinfold.reconcile.eviction_timers import EvictionRule, find_defect, next_eviction, waiting_since
+from pinfold.reconcile.observation import Observation, RejectedPod
 from pinfold.status.node_view import NodeView
 from pinfold.status.series import Counters
 from pinfold.support.kube.client import HTTPClient
@@ -81,7 +81,7 @@ class _Inputs:
     state: State
     seen: Observation
     rules: NodeRules
-    rejected: tuple[Refused, ...]
+    rejected: tuple[RejectedPod, ...]
 
     def find_pod(self, uid: str) -> DesiredPod | None:
         listed = (each for each in self.seen.wanted if each.pod.uid == uid and admitted_by_kubelet(each.source))
@@ -107,7 +107,7 @@ class EvictionScheduler(Feature):
         emit_event: Callable[[PodEvent], None],
         clock: Callable[[], float] = time.monotonic,
         is_ready: Callable[[], bool] = lambda: True,
-        get_rejected: Callable[[], Mapping[str, Refused]] = dict,
+        get_rejected: Callable[[], Mapping[str, RejectedPod]] = dict,
         history: History | None = None,
         save: Callable[[History], None] = lambda history: None,
     ) -> None:

@@ -26,9 +26,8 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.derived import find_changed_keys
 from pinfold.model.state import PodRecord
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.events import PodEvent
-from pinfold.reconcile.holding import describe_missed_wait, has_other_cpu_request
 from pinfold.reconcile.late_starts import (
     LatePinnedContainers,
     add_pinned_init,
@@ -40,6 +39,7 @@ from pinfold.reconcile.late_starts import (
     is_current_init_container,
     select_exclusive_containers,
 )
+from pinfold.reconcile.start_waits import describe_missed_wait, has_other_cpu_request
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.worker import Worker

@@ -47,7 +47,7 @@ from pinfold.model.problems import Problem
 from pinfold.model.status_keys import NRIEntry
 from pinfold.policies.grants import holds
 from pinfold.reconcile.adoption import Running
-from pinfold.reconcile.holding import container_start_delay_reason, needs_cpuset_before_start
+from pinfold.reconcile.start_waits import container_start_delay_reason, needs_cpuset_before_start
 from pinfold.status.series import Counters
 from pinfold.support.log import log_event
 from pinfold.support.process.own_weight import raise_own_cpu_weight

@@ -23,7 +23,7 @@ from pinfold.model.cgroup_names import CgroupKey
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.policies.grants import holds
-from pinfold.reconcile.holding import SHARE
+from pinfold.reconcile.start_waits import SHARE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

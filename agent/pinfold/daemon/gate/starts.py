@@ -14,7 +14,7 @@ from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.state import State
 from pinfold.policies.grants import holds
-from pinfold.reconcile.devices import is_awaiting
+from pinfold.reconcile.devices.assigned import is_awaiting
 
 
 class StartOutcome(StrEnum):

@@ -33,7 +33,7 @@ from pinfold.enforcement.start_writer import StartWriter
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.pods.desired import DesiredPod
-from pinfold.reconcile.holding import can_get_exclusive_resources, has_other_cpu_request
+from pinfold.reconcile.start_waits import can_get_exclusive_resources, has_other_cpu_request
 from pinfold.status.series import Counters
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls

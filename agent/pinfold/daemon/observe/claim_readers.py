@@ -17,7 +17,7 @@ from typing import NamedTuple
 from pinfold.errors import AgentError
 from pinfold.model.resource_claims import ResourceSlice
 from pinfold.pods.formats.resource_claims import decode_allocated_devices, decode_resource_slice
-from pinfold.reconcile.claimed_devices import ClaimResult
+from pinfold.reconcile.devices.claimed import ClaimResult
 from pinfold.support.kube.access import ConnectionSettings
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.kube.list_watch import ListLimits, ListWatch, Object

@@ -22,7 +22,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.policies.managers import Managers
-from pinfold.reconcile.claimed_devices import ClaimableDevices, index_slices, resolve_claims
+from pinfold.reconcile.devices.claimed import ClaimableDevices, index_slices, resolve_claims
 from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import Machine
 

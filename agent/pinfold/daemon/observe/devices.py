@@ -15,7 +15,7 @@ from pinfold.model.text.plurals import format_count
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.podresources.values import PassedDevices
 from pinfold.pods.desired import DesiredPod, may_have_devices
-from pinfold.reconcile.devices import (
+from pinfold.reconcile.devices.assigned import (
     DEVICES_ELSEWHERE,
     advance_waits,
     is_awaiting,

@@ -25,16 +25,16 @@ from pinfold.model.state import PodProblem
 from pinfold.policies.admission.earlier_pins import advise_on_unpinned_memory
 from pinfold.policies.differences import RESIZE_REASONS
 from pinfold.policies.managers import suggest_spreading
-from pinfold.policies.memorymanager.overflow import SHORT, Overflow, Owner
-from pinfold.policies.memorymanager.shortage import (
+from pinfold.policies.memorymanager.missing_memory import (
     Available,
     ByNode,
+    MissingMemory,
     Pool,
-    Shortage,
     describe_shortage,
     find_unused,
     update_shortages,
 )
+from pinfold.policies.memorymanager.overflow import SHORT, Overflow, Owner
 from pinfold.policies.memorymanager.tables import blocks_by_owner
 from pinfold.policies.memorymanager.widened import (
     PinAdviser,
@@ -44,7 +44,7 @@ from pinfold.policies.memorymanager.widened import (
     list_pod_names,
 )
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.events import PodEvent
 from pinfold.status.node_view import NodeView
 from pinfold.topology.sysfs.numa import read_available_memory
@@ -80,7 +80,7 @@ class MemoryWatch(Feature):
         self._marks: Mapping[str, PodProblem] = {}  # by UID, of the pods that may use all NUMA nodes for another's sake
         self._enforcement = enforcement
         self._next_sample_seconds = -math.inf
-        self._shortages: Mapping[Pool, Shortage] = {}
+        self._shortages: Mapping[Pool, MissingMemory] = {}
         self._unused: Mapping[Pool, Mapping[str, int]] = {}  # at the last sample
         self._kills = PinHealth()  # of the pods that `PinWatch` does not cover
         self._announced: set[str] = set()  # the UIDs of the pods whose last Event says that they are not confined

@@ -29,17 +29,17 @@ from pinfold.policies.grants import has_standalone_surplus, holds
 from pinfold.policies.marks import awaits_replacement
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet, source_traits
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet, source_traits
 from pinfold.policies.resize.state import same_sizes
 from pinfold.reconcile.beside_kubelet import find_applied_generations, is_static_pod, with_labels_of
 from pinfold.reconcile.completeness import UnconfirmedPods
-from pinfold.reconcile.desired import MissingPods, ending
-from pinfold.reconcile.edits import describe_termination, keep_running
+from pinfold.reconcile.handler_errors import contain_errors
 from pinfold.reconcile.handlers import ask
+from pinfold.reconcile.manifest_edits import describe_termination, keep_running
 from pinfold.reconcile.observation import Observation, ReconciliationScope
-from pinfold.reconcile.steady import UnchangedPodTracker
-from pinfold.reconcile.steps import Handlers
-from pinfold.reconcile.suspension import contain_errors
+from pinfold.reconcile.steps.reconciliation import Handlers
+from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
+from pinfold.reconcile.wanted_pods import MissingPods, ending
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.servers.health import HealthCheckResult, HealthChecks, SourceHealth

@@ -30,8 +30,8 @@ from pinfold.isolation.settings import HostSettingError
 from pinfold.isolation.unit_settings import UnitSettings, UnitsPendingError
 from pinfold.model.problems import Problem, describe_failure
 from pinfold.pods.sources.manifests import ManifestListing
-from pinfold.policies.avoidance import with_confined_cpus
-from pinfold.policies.host_confinement import Confinement, advise_on_conflict, describe_conflicts
+from pinfold.policies.host_units.avoidance import with_confined_cpus
+from pinfold.policies.host_units.conflicts import Confinement, advise_on_conflict, describe_conflicts
 from pinfold.policies.managers import Managers
 from pinfold.reconcile.observation import Observation
 from pinfold.support.log import log_event

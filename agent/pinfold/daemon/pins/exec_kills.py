@@ -17,7 +17,7 @@ from pinfold.model.problems import Problem, ProblemKind, advise
 from pinfold.model.state import PodPhase
 from pinfold.model.text.plurals import format_count
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.support.log import log_event
 
 _log = logging.getLogger("pinfold")

@@ -53,10 +53,10 @@ from pinfold.policies.pods.host_workloads import (
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
 from pinfold.policies.resize.state import same_sizes
 from pinfold.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
+from pinfold.reconcile.granted_preferences import needs_new_cpus
 from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.pin_changes import PINS, admit_again
-from pinfold.reconcile.preferences import needs_new_cpus
-from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.steps.reconciliation import Handlers
 
 # How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
 MISSING_UNIT_SECONDS = 60.0

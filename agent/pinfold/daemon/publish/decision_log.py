@@ -15,8 +15,7 @@ from pinfold.checkpoints.files import FileOps, write_all
 from pinfold.model.state import State
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.reconcile.observation import Decision
-from pinfold.reconcile.records.decisions import (
+from pinfold.reconcile.decision_log.records import (
     SnapshotEncoder,
     can_follow,
     decision_record,
@@ -24,6 +23,7 @@ from pinfold.reconcile.records.decisions import (
     is_complete,
     topology_record,
 )
+from pinfold.reconcile.observation import Decision
 from pinfold.support.parsing.json_text import compact
 from pinfold.topology.machine import Machine
 

@@ -25,7 +25,7 @@ from pinfold.model.cgroup_names import CgroupKey
 from pinfold.model.state import PodRecord, State
 from pinfold.model.text.plurals import format_count
 from pinfold.model.text.verdicts import format_cause
-from pinfold.policies.admission.referral import refer_to_explain
+from pinfold.policies.admission.rejection_hints import refer_to_explain
 from pinfold.policies.differences import RESIZE_REASONS, Reason
 from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
 from pinfold.reconcile.events import PodEvent, PodEvents, split_events

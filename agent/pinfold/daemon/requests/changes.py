@@ -45,10 +45,10 @@ from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.formats.pod_names import full_names, similar_pod
 from pinfold.policies.eligibility import has_slice
 from pinfold.policies.pods.host_workloads import is_host_workload
+from pinfold.reconcile.handler_errors import contain_errors
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import Refused
-from pinfold.reconcile.steps import Handlers
-from pinfold.reconcile.suspension import contain_errors
+from pinfold.reconcile.observation import RejectedPod
+from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 from pinfold.support.servers.health import HealthChecks
@@ -68,7 +68,7 @@ class UnknownPodError(BadInputError):
 class RejectedPodError(AgentError):
     """A request concerns a rejected pod. The loop raises this, and the client's thread searches for the hint."""
 
-    def __init__(self, name: str, view: NodeView, describe: Callable[[Refused], AgentError]) -> None:
+    def __init__(self, name: str, view: NodeView, describe: Callable[[RejectedPod], AgentError]) -> None:
         super().__init__(f"pod {name} was rejected")
         self._name = name
         self._view = view
@@ -390,7 +390,10 @@ def _require_usable_memory_limit(pod: Pod, container: Container) -> None:
 
 
 def find_admitted_pod(
-    state: State, rejected: Mapping[str, Refused], name: str, get_problems: Callable[[], Sequence[Problem]] = lambda: ()
+    state: State,
+    rejected: Mapping[str, RejectedPod],
+    name: str,
+    get_problems: Callable[[], Sequence[Problem]] = lambda: (),
 ) -> PodRecord:
     """Return the admitted pod with this [NAMESPACE/]NAME. Raises UnknownPodError."""
     here = {record.pod.namespaced_name: record for record in state.pods.values()}
@@ -406,12 +409,12 @@ def find_admitted_pod(
     )
 
 
-def _describe_rejected_pod(rejection: Refused) -> UnknownPodError:
+def _describe_rejected_pod(rejection: RejectedPod) -> UnknownPodError:
     why = f"{rejection.reason}: {format_cause(rejection.message)}"
     return UnknownPodError(f"pod {rejection.pod.namespaced_name} was rejected: {why}", hint=rejection.hint)
 
 
-def _describe_rejected_pin(rejection: Refused) -> PinRejectedError:
+def _describe_rejected_pin(rejection: RejectedPod) -> PinRejectedError:
     message = f"pod {rejection.pod.namespaced_name} was rejected: {format_cause(rejection.message)}"
     return PinRejectedError(message, hint=rejection.hint or None)
 

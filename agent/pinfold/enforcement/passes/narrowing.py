@@ -22,8 +22,8 @@ from pinfold.model.cpuset import NodeMask
 from pinfold.model.pod import MEMORY, ContainerKind
 from pinfold.model.state import State, nodes_of
 from pinfold.policies.memorymanager.confinement import Needs, Wait, decide_waits, find_remote_pages
+from pinfold.policies.memorymanager.missing_memory import ByNode, count_bytes_to_move, sum_on_nodes
 from pinfold.policies.memorymanager.overflow import Overflow, Owner, find_overflows, find_owner
-from pinfold.policies.memorymanager.shortage import ByNode, count_bytes_to_move, sum_on_nodes
 from pinfold.policies.memorymanager.tables import blocks_by_owner
 from pinfold.policies.memorymanager.widened import describe_overflow
 from pinfold.topology.sysfs.numa import read_available_memory

@@ -18,7 +18,7 @@ from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
 from pinfold.model.state import PodRecord
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
 TaskLocations = Mapping[ContainerCgroup, ContainerTaskLocation]
 

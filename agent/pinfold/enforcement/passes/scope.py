@@ -14,7 +14,7 @@ from pinfold.model.derived import find_changed_keys
 from pinfold.model.state import State
 from pinfold.policies.pods.partitions import is_partitioned
 from pinfold.policies.pods.qos import has_qos_cgroup
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import in_progress
 
 _K = TypeVar("_K", bound=CgroupKey)

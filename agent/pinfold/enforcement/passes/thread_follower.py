@@ -22,7 +22,7 @@ from pinfold.enforcement.target import EnforcementTarget
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.policies.pods.qos import has_qos_cgroup
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
 
 class _Placement(NamedTuple):

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import CPUSet, union
-from pinfold.policies.host_confinement import PROCESS, Confinement, is_narrow, is_system_service
+from pinfold.policies.host_units.conflicts import PROCESS, Confinement, is_narrow, is_system_service
 
 # How long a service's CPUs count after its process has exited. A restart needs them before the new process has them.
 REMEMBERED_SECONDS = 60.0

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.policies.host_confinement import AFFINITY, PROCESS, Confinement
+from pinfold.policies.host_units.conflicts import AFFINITY, PROCESS, Confinement
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from pinfold.enforcement.rules.drift import KUBELET, Drift
 from pinfold.enforcement.rules.kubelet_quotas import find_kubelet_quota
 from pinfold.model.cgroup_names import QOSCgroup
 from pinfold.model.state import PodRecord, ResizeState
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.resize.state import same_sizes
 
 REPORT_SECONDS = 10.0  # for a pod source to report a resize that the kubelet has applied

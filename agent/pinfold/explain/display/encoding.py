@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pinfold.checkpoints.formats.allocations import block_objects, encode_core_types, encode_idle_cpus
 from pinfold.explain.rules.derivation import Derivation, NUMAReport
 from pinfold.explain.rules.queue_finding import QueueFinding
 from pinfold.explain.rules.replicas import ReplicaFit
 from pinfold.explain.rules.sharing_reasons import SharingReason
 from pinfold.model.cpuset import node_ids
 from pinfold.model.state import Grants
+from pinfold.pods.formats.allocation_fields import block_objects, encode_core_types, encode_idle_cpus
 from pinfold.pods.formats.manifests import PodManifest
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.allocation.shared_cpus import SpecialCPUs
 from pinfold.policies.managers import Managers
 from pinfold.policies.topologymanager.hints import CapacityHints, Hint, ResourceHints

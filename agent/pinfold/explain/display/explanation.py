@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from pinfold.checkpoints.formats.allocations import encode_preferences
 from pinfold.checkpoints.formats.evictions import encode_eviction
 from pinfold.explain.display.encoding import encode_explanation, encode_queue_finding, encode_replica_fit
 from pinfold.explain.display.text import render_explanation
@@ -33,17 +32,18 @@ from pinfold.model.state import PodRecord, State
 from pinfold.model.text.safe_text import visible
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.desired import DesiredPod
+from pinfold.pods.formats.allocation_fields import encode_preferences
 from pinfold.pods.formats.resource_claims import describe_claimed_devices, encode_claimed_devices
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate, find_unevaluated_constraints
 from pinfold.pods.lint.resources import LintFinding, lint_limit_excess
-from pinfold.policies.admission.placements import find_allocated_limit_excess, with_shared_pool
+from pinfold.policies.accepted_cpus import find_idle_cpus
+from pinfold.policies.allocation.container_resources import find_allocated_limit_excess, with_shared_pool
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.policies.preferences import find_idle_cpus
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE, ROOM_RESERVED
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 from pinfold.support.display.table import describe_granted
@@ -86,9 +86,9 @@ def explain(
     is_paused: bool = False,
     enforcement: Iterable[str] = (),
     queues: QueuePreview | None = None,
-    rejected: Collection[Refused] = (),
+    rejected: Collection[RejectedPod] = (),
     is_held: bool = False,
-    rejection: Refused | None = None,
+    rejection: RejectedPod | None = None,
 ) -> Explanation:
     """Run admission for `pod` on the current node state and explain the result.
 
@@ -110,7 +110,7 @@ def explain(
     return _build_explanation(managers, run)
 
 
-def _describe_wait(rejection: Refused) -> str:
+def _describe_wait(rejection: RejectedPod) -> str:
     return f"the pod is not admitted yet: {rejection.message}"
 
 
@@ -124,7 +124,7 @@ def explain_each(
     is_paused: bool = False,
     devices: NodeDevices = NO_DEVICES,
     queues: QueuePreview | None = None,
-    rejected: Collection[Refused] = (),
+    rejected: Collection[RejectedPod] = (),
 ) -> Iterator[Explanation]:
     """Simulate admitting the pods in order, and explain each result.
 
@@ -159,7 +159,7 @@ def explain_each(
             state, inventory = explanation.after(state), explanation.inventory or inventory
 
 
-def with_queue_history(found: Explanation, rejected: Refused | None, evictions: Sequence[Eviction]) -> Explanation:
+def with_queue_history(found: Explanation, rejected: RejectedPod | None, evictions: Sequence[Eviction]) -> Explanation:
     """Add notes on the evictions that involve a pod of the node, and on a wait that a new admission would not show."""
     notes = [f"{each} ({each.rule}, {each.phase})" for each in evictions]
     encoded = {**found.encoded, "evictions": list(map(encode_eviction, evictions))} if evictions else found.encoded

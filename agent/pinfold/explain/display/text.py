@@ -13,7 +13,7 @@ from pinfold.model.state import Grants
 from pinfold.model.text.byte_sizes import format_bytes, format_compared_bytes
 from pinfold.model.text.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
 from pinfold.model.text.verdicts import format_cause
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.allocation.shared_cpus import SpecialCPUs
 from pinfold.policies.differences import RESIZE_REASONS
 from pinfold.policies.go_text import print_bytes

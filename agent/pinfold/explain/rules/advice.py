@@ -24,17 +24,17 @@ from pinfold.model.pod import MEMORY, Pod
 from pinfold.model.state import Grants, Resize, ResizeState, State
 from pinfold.model.text.plurals import join_names
 from pinfold.pods.lint.device_preferences import advise_on_rejection
+from pinfold.policies.accepted_cpus import count_exclusive_cpus
 from pinfold.policies.admission.pod import admit_pod, name_ending_pods
-from pinfold.policies.admission.referral import depends_on_size, hint_without_size, name_devices
+from pinfold.policies.admission.rejection_hints import depends_on_size, hint_without_size, name_devices
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.go_text import print_bytes
 from pinfold.policies.grants import ResizeReservation, fresh, hold_back, holds, without_reserved
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts, in_words, pod_requests_as_integers
-from pinfold.policies.preferences import count_exclusive_cpus
-from pinfold.policies.refusal import TopologyAffinityError
-from pinfold.policies.room import (
+from pinfold.policies.rejection import TopologyAffinityError
+from pinfold.policies.resize_reservations import (
     describe_reservations,
     find_reservations,
     pods_affecting_reservations,

@@ -17,6 +17,7 @@ from pinfold.model.pod import MEMORY, Container, Pod, most_at_once, page_bytes
 from pinfold.model.problems import describe_failure
 from pinfold.model.quantity import ZERO, Quantity
 from pinfold.model.state import Grants, PodRecord
+from pinfold.policies.accepted_cpus import restrict_for_pod
 from pinfold.policies.allocation.result import AdmissionResult, MergeStep
 from pinfold.policies.available import available
 from pinfold.policies.cpumanager.static import CPUManager, exclusive_cpus, numa_nodes_of
@@ -28,8 +29,7 @@ from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.memorymanager.static import pod_request
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.pods.requests import SizingOptions, aggregate_container_requests
-from pinfold.policies.preferences import restrict_for_pod
-from pinfold.policies.room import effective_reservations
+from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 
 Judge = Callable[[Grants, Pod], AdmissionResult]

@@ -27,6 +27,7 @@ from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
 from pinfold.pods.lint.resources import NEEDS_POD_SCOPE, LintFinding, lint_pod
+from pinfold.policies.accepted_cpus import count_exclusive_cpus, with_whole_cores
 from pinfold.policies.admission.pod import INVALID_POD, admit_pod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.eligibility import exclusive_requests
@@ -38,18 +39,17 @@ from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.cpu_preferences import valid_preferences, with_granted
 from pinfold.policies.pods.foreign_annotations import describe_ignored_annotations
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.policies.pods.sources import admitted_by_kubelet
-from pinfold.policies.preferences import count_exclusive_cpus, with_whole_cores
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import same_sizes
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.beside_kubelet import reject_if_exclusive, unplaced
-from pinfold.reconcile.devices import devices_for_admission
-from pinfold.reconcile.edits import describe_misspelled_fields
+from pinfold.reconcile.devices.assigned import devices_for_admission
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.manifest_edits import describe_misspelled_fields
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
 from pinfold.reconcile.queue_gate import Answer
-from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.reconcile.tokens.device_choice import (
     NO_INVENTORY,
     DeviceInventory,
@@ -80,7 +80,7 @@ class NodeSnapshot:
     inventory: DeviceInventory = NO_INVENTORY
     unchecked_devices: tuple[str, ...] = ()
     queues: QueuePreview | None = None
-    rejected: Collection[Refused] = ()
+    rejected: Collection[RejectedPod] = ()
 
     @property
     def handlers(self) -> Handlers:

@@ -1,6 +1,6 @@
 """Decides whether a Kubernetes pod is evicted (`decide_eviction`), and describes what is wrong with its allocation.
 
-`pinfold.reconcile.eviction` has the timers. The API server enforces disruption budgets.
+`pinfold.reconcile.eviction_timers` has the timers. The API server enforces disruption budgets.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.policies.differences import RESIZE_REASONS, is_split
 from pinfold.policies.marks import to_affinities, with_new_allocation
 from pinfold.policies.pods.replicas import ReplicaListing, find_disruption, find_turn
-from pinfold.reconcile.eviction import Defect, EvictionRule, find_defect, kept
+from pinfold.reconcile.eviction_timers import Defect, EvictionRule, find_defect, kept
 
 _NOT_EVICTED = "pinfold does not evict the pod"
 _WITHOUT_RESIZES = f"{_NOT_EVICTED}: recreate it yourself, or set enforcement.eviction.resizes"

@@ -30,7 +30,7 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.pin_commands import advise_release
 from pinfold.policies.topologymanager.devices import merge_container_devices, numa_nodes_of_devices
 from pinfold.policies.topologymanager.options import TopologyScope
-from pinfold.reconcile.devices import assume_unknown_gpus, with_claimed_devices
+from pinfold.reconcile.devices.assigned import assume_unknown_gpus, with_claimed_devices
 from pinfold.topology.machine import CPUTopology
 
 _WHOLE_POD = ""  # in place of a container's name

@@ -9,10 +9,10 @@ from typing import Protocol
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
 from pinfold.pods.desired import DesiredPod
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import WaitPreview
 from pinfold.reconcile.queue_gate import QueueVerdict
-from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.steps.reconciliation import Handlers
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class QueueFinding:
     verdict: QueueVerdict = field(default_factory=QueueVerdict)
     wait: WaitPreview = field(default_factory=WaitPreview)
     names: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" of each victim, by UID
-    rejection: Refused | None = None  # of a new pod; it replaces the node's result
+    rejection: RejectedPod | None = None  # of a new pod; it replaces the node's result
     rule: str = ""  # the rule behind that rejection
 
     def notes(self) -> list[str]:

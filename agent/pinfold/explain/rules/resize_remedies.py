@@ -9,7 +9,7 @@ from pinfold.explain.rules.advice import LESS_STRICT
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.admission.referral import refer_to_explain
+from pinfold.policies.admission.rejection_hints import refer_to_explain
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.differences import RESIZE_REASONS
 from pinfold.policies.grants import fresh
@@ -17,15 +17,16 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
-from pinfold.policies.room import numa_nodes_of_pod, waiting_target
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.resize_reservations import numa_nodes_of_pod, waiting_target
 from pinfold.policies.topologymanager.options import TopologyPolicyName
 from pinfold.reconcile.beside_kubelet import PAUSED_HINT, is_critical_pod, is_static_pod
 from pinfold.reconcile.decide import serve_running_pods
-from pinfold.reconcile.observation import Observation, Refused
+from pinfold.reconcile.observation import Observation, RejectedPod
 from pinfold.reconcile.preview import hint_for_infeasible_resize
 from pinfold.reconcile.queue_gate import OVER_QUEUE
-from pinfold.reconcile.steps import Reconciliation, place, try_admit
+from pinfold.reconcile.steps.admissions import place, try_admit
+from pinfold.reconcile.steps.reconciliation import Reconciliation
 
 # A trial repeats every waiting resize, and competes with the reconcile loop for the interpreter.
 _MAX_NEIGHBORS = 12
@@ -66,7 +67,7 @@ class RemedyFinder:
         devices: NodeDevices,
         *,
         is_paused: bool,
-        rejected: Iterable[Refused] = (),
+        rejected: Iterable[RejectedPod] = (),
     ) -> None:
         self.managers = managers
         self._node = node

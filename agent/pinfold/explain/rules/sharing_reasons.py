@@ -29,7 +29,7 @@ from pinfold.model.pod import (
 from pinfold.model.quantity import ZERO, Quantity
 from pinfold.model.state import Grants, PodPhase, PodRecord
 from pinfold.policies.admission.earlier_pins import advise_on_pin
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.cpumanager.static import exclusive_cpus
 from pinfold.policies.eligibility import exclusive_requests, exclusive_requests_in_scope
 from pinfold.policies.feature_gates import FeatureGates
@@ -40,7 +40,7 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.pin_commands import advise_release
 from pinfold.policies.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from pinfold.policies.pods.requests import pod_level_resources_set
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.topologymanager.options import TopologyScope
 
 # The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.

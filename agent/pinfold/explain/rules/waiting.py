@@ -22,15 +22,17 @@ from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.beside_kubelet import unplaced
-from pinfold.reconcile.edits import describe_rejected_edit
+from pinfold.reconcile.handler_errors import contain_errors
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import INVALID_PREFERENCE, Observation, Refused
+from pinfold.reconcile.manifest_edits import describe_rejected_edit
+from pinfold.reconcile.observation import INVALID_PREFERENCE, Observation, RejectedPod
 from pinfold.reconcile.pin_changes import with_pins
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE
-from pinfold.reconcile.steps import Adviser, Handlers, Reconciliation, place, try_resizes
-from pinfold.reconcile.suspension import contain_errors
+from pinfold.reconcile.steps.admissions import place
+from pinfold.reconcile.steps.reconciliation import Adviser, Handlers, Reconciliation
+from pinfold.reconcile.steps.resizes import try_resizes
 
 _MAX_ADVISED_PODS = 8  # rejected pods, and as many unplaced ones. The others are referred to `explain`.
 _MAX_REPEATED_RESIZES = 64  # the advised resizes times the waiting ones, all of which each trial repeats
@@ -47,10 +49,10 @@ class WaitingPods:
     node: NodeCapacity
     state: State
     seen: Observation
-    rejected: Mapping[str, Refused] = field(default_factory=dict)
+    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)
     handlers: Handlers = ()
     # by name: a rejection and its current form without advice. It depends only on the node, so it outlives other changes.
-    repeated: dict[str, tuple[Refused, Refused]] = field(default_factory=dict)
+    repeated: dict[str, tuple[RejectedPod, RejectedPod]] = field(default_factory=dict)
     failures: dict[str, Problem] = field(default_factory=dict, init=False)  # of the searches so far, by their text
 
     def follow(self, new: WaitingPods) -> WaitingPods:
@@ -65,11 +67,11 @@ class WaitingPods:
         return replace(new, repeated=self.repeated)
 
     @cached_property
-    def advised(self) -> Mapping[str, Refused]:
+    def advised(self) -> Mapping[str, RejectedPod]:
         """The rejections as they are now, with the advice of the node and of the handlers."""
         return contain_errors(with_pins(self.handlers), self._advise)[0]
 
-    def _advise(self, handlers: Handlers) -> Mapping[str, Refused]:
+    def _advise(self, handlers: Handlers) -> Mapping[str, RejectedPod]:
         run = replace(self.start_run(), adviser=self._make_adviser())
         for name, rejection in self.rejected.items():
             run.refused[name] = rejection if rejection.detail.is_from_handler else repeat_admission(run, rejection)
@@ -168,7 +170,7 @@ class WaitingPods:
         return Reconciliation(self.managers, self.node, state, self.seen, state, PodAmounts(), rejected=self.rejected)
 
 
-def repeat_admission(run: Reconciliation, rejection: Refused) -> Refused:
+def repeat_admission(run: Reconciliation, rejection: RejectedPod) -> RejectedPod:
     """Return the rejection that the node would give a waiting pod now; the same one if it is current or the pod fits."""
     is_current = rejection.detail.pods is run.state.pods and run.adviser is None
     if not rejection.claims_room or rejection.pod.uid in run.state.pods or is_current:

@@ -22,7 +22,7 @@ from pinfold.enforcement.rules.systemd_units import exec_slice
 from pinfold.isolation.rules.isolated_pins import WatchedPin
 from pinfold.model.cgroup_names import CgroupNameError, Driver, KubepodsCgroup
 from pinfold.model.cpuset import CPUSet, union
-from pinfold.policies.host_confinement import (
+from pinfold.policies.host_units.conflicts import (
     AFFINITY,
     ALLOWED_CPUS,
     PROCESS,

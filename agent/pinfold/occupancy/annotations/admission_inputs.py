@@ -24,13 +24,13 @@ from pinfold.pods.formats.resource_lists import decode_resources, encode_resourc
 from pinfold.policies.managers import Managers, start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.topologymanager.options import TopologyPolicyName
-from pinfold.reconcile.records.decisions import (
+from pinfold.reconcile.decision_log.node import decode_config
+from pinfold.reconcile.decision_log.records import (
     decode_cpu_counts,
     decode_device_nodes,
     encode_config,
     encode_cpu_counts,
 )
-from pinfold.reconcile.records.node import decode_config
 from pinfold.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory
 from pinfold.support.parsing.fields import Field, FieldError, integer, mapping, numbered
 from pinfold.support.parsing.json_text import JSONText, compact, encode_object

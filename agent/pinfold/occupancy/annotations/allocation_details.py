@@ -27,9 +27,9 @@ from pinfold.occupancy.annotations.status import SCHEMA, parse_annotation
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import Managers
 from pinfold.policies.marks import has_wrong_size
-from pinfold.policies.room import effective_reservations, waiting_target
-from pinfold.reconcile.devices import is_awaiting
-from pinfold.reconcile.records.decisions import encode_core_facts
+from pinfold.policies.resize_reservations import effective_reservations, waiting_target
+from pinfold.reconcile.decision_log.records import encode_core_facts
+from pinfold.reconcile.devices.assigned import is_awaiting
 from pinfold.support.parsing.fields import Field, integer, numbered
 from pinfold.support.parsing.json_text import compact
 

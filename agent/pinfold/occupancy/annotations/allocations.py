@@ -20,8 +20,8 @@ from pinfold.policies.grants import holds
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.resize.feasibility import fits_alone
-from pinfold.policies.room import waiting_target
-from pinfold.reconcile.devices import is_awaiting
+from pinfold.policies.resize_reservations import waiting_target
+from pinfold.reconcile.devices.assigned import is_awaiting
 from pinfold.support.parsing.fields import Field
 from pinfold.support.parsing.json_text import compact, encode_member, encode_object, join_object_members
 

@@ -35,7 +35,8 @@ from pinfold.occupancy.annotations.status import (
     encode_pod_status,
 )
 from pinfold.occupancy.rules.values import StatusAnnotations
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.accepted_cpus import describe_unmet
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.grants import holds
@@ -44,9 +45,8 @@ from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.memorymanager.widened import add_mark
 from pinfold.policies.peak import sum_blocks
 from pinfold.policies.pods.qos import pod_qos
-from pinfold.policies.pods.sources import admitted_by_kubelet
-from pinfold.policies.preferences import describe_unmet
-from pinfold.policies.room import free_for_new_pods
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.resize_reservations import free_for_new_pods
 from pinfold.reconcile.beside_kubelet import is_static_pod
 from pinfold.reconcile.late_starts import describe_unpinned_start
 from pinfold.reconcile.tokens.device_choice import DeviceInventory

@@ -21,7 +21,7 @@ from pinfold.occupancy.cluster.nodes import ENABLE_STATUS, PublishedTopology
 from pinfold.occupancy.rules.values import Amounts, NodePolicies
 from pinfold.policies.managers import ManagerConfig, start
 from pinfold.policies.memorymanager.static import MemoryManager
-from pinfold.reconcile.records.decisions import with_core_facts
+from pinfold.reconcile.decision_log.records import with_core_facts
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 from pinfold.topology.machine import Machine, RawCPU, discover
 

@@ -28,8 +28,8 @@ from pinfold.occupancy.rules.values import (
     Holdings,
     Occupancy,
     PodOccupancy,
+    PodShortage,
     ResizeReport,
-    Shortage,
     Terms,
     Zone,
 )
@@ -250,7 +250,7 @@ def _encode_resize(resize: ResizeReport) -> dict[str, Any]:
     }
 
 
-def _encode_shortage(shortage: Shortage) -> dict[str, Any]:
+def _encode_shortage(shortage: PodShortage) -> dict[str, Any]:
     return {"reason": shortage.reason, "missing": list(map(_encode_resource_shortfall, shortage.missing))}
 
 

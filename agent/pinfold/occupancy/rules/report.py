@@ -54,10 +54,10 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import gpu_request, labeled_preemptibility, pod_preemptibility
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.resize.state import as_status, effective_container_requests, effective_requests
 from pinfold.reconcile.beside_kubelet import is_static_pod
-from pinfold.reconcile.devices import is_awaiting
+from pinfold.reconcile.devices.assigned import is_awaiting
 from pinfold.reconcile.queue_gate import MAX_GROUP_NAME
 from pinfold.topology.machine import Machine
 

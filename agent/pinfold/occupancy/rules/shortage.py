@@ -13,7 +13,7 @@ from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, union_of
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import Grants, PodPhase, PodRecord, Shortfall, State, nodes_of
-from pinfold.occupancy.rules.values import Shortage
+from pinfold.occupancy.rules.values import PodShortage
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.differences import WHOLE_POD, Reason, find_differences, find_home
 from pinfold.policies.eligibility import has_slice
@@ -32,7 +32,7 @@ _CPU = "cpu"
 _Lacks = dict[str, Counter[str]]  # container name or WHOLE_POD -> resource -> CPUs or bytes
 
 
-def find_shortages(managers: Managers, state: State) -> dict[str, Shortage]:
+def find_shortages(managers: Managers, state: State) -> dict[str, PodShortage]:
     """Return the shortage of each pod that has one, by UID."""
     found = {}
     for uid, record in state.pods.items():
@@ -43,7 +43,7 @@ def find_shortages(managers: Managers, state: State) -> dict[str, Shortage]:
     return found
 
 
-def _find_shortage(managers: Managers, grants: Grants, record: PodRecord) -> Shortage | None:
+def _find_shortage(managers: Managers, grants: Grants, record: PodRecord) -> PodShortage | None:
     missing = Counter[tuple[str, NodeMask]]()
     if record.unplaced is not None:
         reason = _name_unplaced_pod(managers, grants, record)
@@ -58,7 +58,7 @@ def _find_shortage(managers: Managers, grants: Grants, record: PodRecord) -> Sho
         for (resource, nodes), amount in sorted(missing.items())
         if amount
     )
-    return Shortage(reason, shortfalls) if shortfalls else None
+    return PodShortage(reason, shortfalls) if shortfalls else None
 
 
 def _name_unplaced_pod(managers: Managers, grants: Grants, record: PodRecord) -> str:

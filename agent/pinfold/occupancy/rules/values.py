@@ -54,7 +54,7 @@ class ResizeReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Shortage:
+class PodShortage:
     """The exclusive CPUs and pinned memory that a pod was granted, but does not have."""
 
     reason: str  # one of `pinfold.occupancy.rules.shortage.REASONS`
@@ -85,7 +85,7 @@ class PodOccupancy:
     gpu_hundredths: int = 0
     requested_gpu_hundredths: int = 0
     gpu_memory: GPUMemory | None = None  # GPUs requested by memory; not included in the two counts above
-    shortage: Shortage | None = None
+    shortage: PodShortage | None = None
     needs_mark: bool = False  # not encoded; see `PendingPod`
     # The remaining fields are only for the pod's annotations.
     devices: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA node -> resource -> local devices

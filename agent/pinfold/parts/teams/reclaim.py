@@ -42,7 +42,7 @@ from pinfold.policies.pods.host_workloads import (
     systemd_service_for_pod,
 )
 from pinfold.reconcile.observation import Observation
-from pinfold.reconcile.steps import Handlers
+from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.status.node_view import NodeView
 from pinfold.status.series import Counters
 from pinfold.support.log import log_event

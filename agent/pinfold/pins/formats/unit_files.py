@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pinfold.model.cpuset import MAX_CPUS, CPUListError, CPUSet, union
-from pinfold.policies.host_confinement import AFFINITY, ALLOWED_CPUS, Confinement
+from pinfold.policies.host_units.conflicts import AFFINITY, ALLOWED_CPUS, Confinement
 
 WITH_COMMANDS = (".service", ".socket", ".mount", ".swap")  # the unit types that have CPUAffinity=
 WITH_CGROUP = (*WITH_COMMANDS, ".slice", ".scope")

@@ -35,7 +35,7 @@ from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.policies.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from pinfold.policies.pods.requests import pod_level_resources_set
 from pinfold.policies.pods.validation import validate_pod
-from pinfold.policies.refusal import EmptyPodSharedPoolError
+from pinfold.policies.rejection import EmptyPodSharedPoolError
 from pinfold.policies.topologymanager.options import TopologyScope
 
 

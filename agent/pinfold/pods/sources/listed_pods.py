@@ -24,7 +24,7 @@ from pinfold.pods.lint.metadata import is_problem, lint_metadata
 from pinfold.pods.lint.resources import LintFinding
 from pinfold.pods.sources.source import SourceView
 from pinfold.policies.pods.metadata import used_annotations, used_labels
-from pinfold.policies.pods.sources import CONFIG_SOURCE, source_traits
+from pinfold.policies.pods.source_kinds import CONFIG_SOURCE, source_traits
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.objects import uid_of
 

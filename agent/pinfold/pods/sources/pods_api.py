@@ -31,8 +31,8 @@ import grpc.aio
 
 from pinfold.errors import AgentError
 from pinfold.model.queue import QUEUE_LABEL
-from pinfold.pods.formats.pod_messages import PodMessageError, decode_pod_message
 from pinfold.pods.formats.pods import JSONObject, describe
+from pinfold.pods.formats.protobuf_pods import PodMessageError, decode_pod_message
 from pinfold.pods.sources.listed_pods import MAX_LISTED_PODS, DeletedPod, PodCache
 from pinfold.pods.sources.source import PodSourceRunner
 from pinfold.policies.pods.requests import RESIZE_PENDING

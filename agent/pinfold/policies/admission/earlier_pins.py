@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.model.state import EMPTY_STATE, Grants, PodPhase, PodRecord
+from pinfold.policies.accepted_cpus import count_exclusive_cpus
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.grants import remove
@@ -17,7 +18,6 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import blocks_by_owner
 from pinfold.policies.pods.host_workloads import CONTAINER, is_host_workload
 from pinfold.policies.pods.pin_commands import advise_release, advise_restart, format_pin_command
-from pinfold.policies.preferences import count_exclusive_cpus
 
 
 def lacks_exclusive_cpus(managers: Managers, grants: Grants, record: PodRecord) -> bool:

@@ -14,6 +14,7 @@ from pinfold.model.derived import without_key
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodPhase, State
+from pinfold.policies.accepted_cpus import check_source
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.eligibility import exclusive_requests
@@ -29,9 +30,8 @@ from pinfold.policies.node_fit import (
 )
 from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.validation import InvalidPodError, require_valid
-from pinfold.policies.preferences import check_source
-from pinfold.policies.refusal import Refusal
-from pinfold.policies.room import describe_reservations, find_reservations, pods_affecting_reservations
+from pinfold.policies.rejection import RejectionError
+from pinfold.policies.resize_reservations import describe_reservations, find_reservations, pods_affecting_reservations
 from pinfold.policies.topologymanager.devices import device_hints
 
 _MAX_LISTED_PODS = 3  # the maximum number of terminating pods listed in one hint
@@ -73,7 +73,7 @@ def admit_pod(
     try:
         if not holds(state.grants, pod.uid):
             check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
-    except Refusal as rejection:
+    except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
     amounts = amounts or PodAmounts()
     changing = amounts.census(state.pods).changing.values()
@@ -109,7 +109,7 @@ def admit_pod(
     except OutOfResource as rejection:
         held_by = describe_resize_reservations(rejection.resource, changing, counted)
         return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
-    except Refusal as rejection:
+    except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, verdict.claims, rejection)
     return verdict
 

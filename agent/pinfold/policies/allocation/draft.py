@@ -35,7 +35,7 @@ from pinfold.policies.managers import Managers, PlacementHint
 from pinfold.policies.memorymanager.placement import check_page_sizes, has_free
 from pinfold.policies.memorymanager.static import release
 from pinfold.policies.peak import find_peak, list_init_containers
-from pinfold.policies.refusal import AllocationError, Shortage, TopologyAffinityError
+from pinfold.policies.rejection import AllocationError, LackOfRoom, TopologyAffinityError
 from pinfold.policies.topologymanager.devices import numa_nodes_of_devices
 from pinfold.policies.topologymanager.hints import Hint, ProviderHints
 from pinfold.policies.topologymanager.merge import merge
@@ -290,7 +290,7 @@ class AdmissionDraft:
         except NotEnoughCPUs as error:
             taken = count - error.requested  # the kubelet's text omits the CPUs that were found within the affinity
             note = f"; in total: requested={count}, available={error.available + taken}" if taken else ""
-            raise AllocationError(str(error), hint=error.hint, note=note, shortage=Shortage()) from error
+            raise AllocationError(str(error), hint=error.hint, note=note, shortage=LackOfRoom()) from error
 
     def choose_pod_nodes(self, affinity: Hint) -> None:
         """In scope pod, choose the NUMA nodes of a pod with devices once, for its app containers and sidecars together."""

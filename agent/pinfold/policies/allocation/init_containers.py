@@ -32,7 +32,7 @@ from pinfold.policies.memorymanager.growth import staying_hints
 from pinfold.policies.memorymanager.init_blocks import place_init_blocks
 from pinfold.policies.memorymanager.static import Request, release
 from pinfold.policies.peak import find_init_shortage, list_init_containers
-from pinfold.policies.refusal import AllocationError, TopologyAffinityError
+from pinfold.policies.rejection import AllocationError, TopologyAffinityError
 from pinfold.policies.topologymanager.devices import DeviceHints, numa_nodes_of_devices
 from pinfold.policies.topologymanager.hints import Hint, ProviderHints
 from pinfold.policies.topologymanager.merge import merge

@@ -14,7 +14,7 @@ from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import format_count
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.static import MachineState
-from pinfold.policies.refusal import Shortage
+from pinfold.policies.rejection import LackOfRoom
 from pinfold.policies.topologymanager.hints import CapacityHints
 from pinfold.policies.topologymanager.merge import Considered, Merged, deciding
 from pinfold.policies.topologymanager.options import TopologyPolicyName
@@ -29,7 +29,7 @@ class Misalignment:
     note: str  # the requested and free amounts, appended to the kubelet's message
     rule: str  # a description of the deciding rule
     hint: str  # the suggested fix
-    shortage: Shortage | None = None
+    shortage: LackOfRoom | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
     ]
     note = f": {'; '.join(numbers)}" if numbers else ""
     rule = _describe_violated_rule(managers, decided, names) + _describe_tie_to_init_containers(decided, now)
-    return Misalignment(note, rule, "request another size, or delete other pods", Shortage())
+    return Misalignment(note, rule, "request another size, or delete other pods", LackOfRoom())
 
 
 def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusable: CPUSet) -> tuple[str, ...]:

@@ -22,7 +22,7 @@ from pinfold.policies.cpumanager.static import CPUManager
 from pinfold.policies.eligibility import ExclusiveRequests
 from pinfold.policies.memorymanager.placement import allocate_memory
 from pinfold.policies.memorymanager.static import blocks_on
-from pinfold.policies.refusal import AllocationError, EmptyPodSharedPoolError, Shortage, TopologyAffinityError
+from pinfold.policies.rejection import AllocationError, EmptyPodSharedPoolError, LackOfRoom, TopologyAffinityError
 from pinfold.policies.topologymanager.devices import DeviceHints
 from pinfold.policies.topologymanager.hints import ProviderHints
 
@@ -32,7 +32,7 @@ POD_SCOPE_REJECTION = "Pod Scope pod with pod-level resources failed admission u
 def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
     """Allocate the pod-level CPUs and memory, and divide them among the containers.
 
-    Raises Refusal if the pod is rejected.
+    Raises RejectionError if the pod is rejected.
     """
     managers, pod = draft.managers, draft.pod
     memory = asked.pod_memory or None
@@ -50,7 +50,7 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
         try:
             draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus, chosen)
         except NotEnoughCPUs as error:
-            raise AllocationError(str(error), hint=error.hint, shortage=Shortage()) from error
+            raise AllocationError(str(error), hint=error.hint, shortage=LackOfRoom()) from error
         draft.shared -= draft.pod_cpus
     affinity = draft.follow_devices("", draft.pod_cpus, memory, affinity)
     if managers.memory is not None and memory:

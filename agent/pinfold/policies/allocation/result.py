@@ -9,7 +9,7 @@ from pinfold.model.devices import PodDevices
 from pinfold.model.state import Grants
 from pinfold.policies.eligibility import ExclusiveRequests
 from pinfold.policies.grants import ResizeReservation
-from pinfold.policies.refusal import Refusal, Shortage
+from pinfold.policies.rejection import LackOfRoom, RejectionError
 from pinfold.policies.topologymanager.hints import Hint, ProviderHints
 from pinfold.policies.topologymanager.merge import Merged
 
@@ -29,16 +29,16 @@ class AdmissionResult:
     rule: str = ""  # a description of the rule that rejected the pod
     # the reservations of waiting resizes that the decision took into account
     reserved: tuple[ResizeReservation, ...] = ()
-    shortage: Shortage | None = None  # see `Refusal`
-    failed_manager: str = ""  # see `Refusal`
+    shortage: LackOfRoom | None = None  # see `RejectionError`
+    failed_manager: str = ""  # see `RejectionError`
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     devices: PodDevices | None = field(default=None, compare=False)  # its input, if that was one of several choices
 
     @classmethod
     def refused(
-        cls, grants: Grants, asked: ExclusiveRequests, refusal: Refusal, merges: tuple[MergeStep, ...] = ()
+        cls, grants: Grants, asked: ExclusiveRequests, refusal: RejectionError, merges: tuple[MergeStep, ...] = ()
     ) -> AdmissionResult:
-        """Build the admission result of a rejected pod from its Refusal exception."""
+        """Build the admission result of a rejected pod from its RejectionError exception."""
         return cls(
             False,
             grants,

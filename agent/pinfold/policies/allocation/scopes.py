@@ -16,6 +16,14 @@ from pinfold.model.derived import without_key
 from pinfold.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from pinfold.model.state import Grants
 from pinfold.model.text.plurals import format_count
+from pinfold.policies.accepted_cpus import (
+    count_exclusive_cpus,
+    describe_restriction,
+    effective_preferences,
+    finish_restricted,
+    hide_other_memory,
+    restrict_managers,
+)
 from pinfold.policies.allocation.draft import AdmissionDraft, find_prediction
 from pinfold.policies.allocation.gpu_memory import extend_memory
 from pinfold.policies.allocation.init_containers import (
@@ -27,7 +35,6 @@ from pinfold.policies.allocation.init_containers import (
 from pinfold.policies.allocation.locality import sort_by_devices
 from pinfold.policies.allocation.pod_level import admit_pod_level
 from pinfold.policies.allocation.result import AdmissionResult
-from pinfold.policies.avoidance import avoid_confined_cpus
 from pinfold.policies.cpumanager import static as cpu_static
 from pinfold.policies.cpumanager.isolated import (
     POD,
@@ -37,20 +44,13 @@ from pinfold.policies.cpumanager.isolated import (
 )
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
 from pinfold.policies.grants import holds
+from pinfold.policies.host_units.avoidance import avoid_confined_cpus
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager import static as memory_static
 from pinfold.policies.memorymanager.placement import allocate_memory
 from pinfold.policies.peak import find_peak
 from pinfold.policies.pods.cpu_preferences import CPUPreferences
-from pinfold.policies.preferences import (
-    count_exclusive_cpus,
-    describe_restriction,
-    effective_preferences,
-    finish_restricted,
-    hide_other_memory,
-    restrict_managers,
-)
-from pinfold.policies.refusal import AllocationError, Refusal, SMTAlignmentError, TopologyAffinityError
+from pinfold.policies.rejection import AllocationError, RejectionError, SMTAlignmentError, TopologyAffinityError
 from pinfold.policies.topologymanager.devices import NO_HINTS, DeviceHints
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.policies.topologymanager.options import TopologyScope
@@ -143,7 +143,7 @@ def _admit_with_preferences(
             return _admit_with_whole_cores(managers, grants, pod, asked, devices)
         count = count_exclusive_cpus(managers, pod)
         choices = restrict_managers(managers, grants, pod, wanted, count=count)
-    except Refusal as rejection:
+    except RejectionError as rejection:
         return AdmissionResult.refused(grants, asked, rejection)
     results = []
     for restricted in sort_by_devices(managers, choices, devices.source, grants.cpu.default, count):
@@ -167,7 +167,7 @@ def _admit_restricted(
     try:
         if result.admitted:
             return replace(result, grants=finish_restricted(managers, grants, result.grants, pod, wanted))
-    except Refusal as rejection:
+    except RejectionError as rejection:
         result = AdmissionResult.refused(grants, asked, rejection, result.merges)
     return replace(result, grants=grants, message=result.message + describe_restriction(managers, grants, wanted))
 
@@ -227,7 +227,7 @@ def _try_admit(
     usual = _allocate(draft.restart(), grants, requests, devices)
     if not may_gain_from_other_order(managers, pod, devices, usual):
         return usual
-    with suppress(Refusal):  # its containers may still fit on different NUMA nodes
+    with suppress(RejectionError):  # its containers may still fit on different NUMA nodes
         whole = _merge_pod_hints(draft.restart(), requests, devices)
         draft.home = (whole.affinity or 0) if whole.preferred else 0
     other = _allocate(draft.restart(serves_init_last=True), grants, requests, devices)
@@ -248,7 +248,7 @@ def _allocate(
         if draft.serves_init_last:
             allocate_init_containers(draft, requests)
         check_minimum_shared_pool(managers, grants.cpu.default, draft.shared_pool, pod)
-    except Refusal as rejection:
+    except RejectionError as rejection:
         return AdmissionResult.refused(grants, requests, rejection, tuple(draft.merges))
     return AdmissionResult(
         True, draft.commit(grants), requests, affinities=draft.affinities, merges=tuple(draft.merges)
@@ -284,7 +284,7 @@ def _admit_in_pod_scope(draft: AdmissionDraft, requests: ExclusiveRequests, devi
 
 
 def _merge_pod_hints(draft: AdmissionDraft, requests: ExclusiveRequests, devices: DeviceHints) -> Hint:
-    """Return the NUMA affinity for the pod's peak request. Raises Refusal."""
+    """Return the NUMA affinity for the pod's peak request. Raises RejectionError."""
     peak = find_peak(draft.pod, requests.cpus, requests.memory)
     request = peak.memory if requests.memory else None
     providers = [devices.pod, draft.cpu_provider(peak.cpus, counts=requests.cpus), draft.memory_provider(request)]

@@ -19,7 +19,7 @@ from pinfold.policies.cpumanager.division import Division
 from pinfold.policies.cpumanager.static import CPUManager, affine_cpus, cpus_of_numa_nodes
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import Managers
-from pinfold.policies.refusal import SMTAlignmentError
+from pinfold.policies.rejection import SMTAlignmentError
 from pinfold.policies.topologymanager.devices import describe_devices
 from pinfold.policies.topologymanager.hints import Hint
 

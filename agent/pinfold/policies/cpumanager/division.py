@@ -14,7 +14,7 @@ from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
 from pinfold.policies.cpumanager.growth import grow, shrink, with_held_siblings
 from pinfold.policies.cpumanager.node_choice import Anchors, choose_nodes, is_spread_evenly, limit_to_fewest_sockets
 from pinfold.policies.cpumanager.static import CPUManager, cpus_of_numa_nodes
-from pinfold.policies.refusal import SMTAlignmentError
+from pinfold.policies.rejection import SMTAlignmentError
 
 
 @dataclass(frozen=True, slots=True)

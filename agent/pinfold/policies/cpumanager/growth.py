@@ -20,7 +20,7 @@ from pinfold.policies.cpumanager.static import (
     numa_nodes_of,
 )
 from pinfold.policies.cpumanager.whole_cores import CoreRequest, take_whole_cores
-from pinfold.policies.refusal import SMTAlignmentError
+from pinfold.policies.rejection import SMTAlignmentError
 
 
 def grow(

@@ -19,7 +19,7 @@ from pinfold.model.text.plurals import format_count
 from pinfold.policies.cpumanager.assignment import PickOptions, take_cpus
 from pinfold.policies.cpumanager.options import StaticOptions
 from pinfold.policies.cpumanager.whole_cores import CoreRequest, take_whole_cores, whole_core_counts
-from pinfold.policies.refusal import Shortage, SMTAlignmentError
+from pinfold.policies.rejection import LackOfRoom, SMTAlignmentError
 from pinfold.topology.machine import CPUTopology
 
 _NO_CPUS = CPUSet()
@@ -52,7 +52,7 @@ class CPUManager:
     isolated: CPUSet = field(default_factory=CPUSet)
     # set only for the second attempt at a request that the kubelet's order could not make of whole cores (whole_cores.py)
     searches_cores: bool = False
-    # the CPUs that are in `reserved` only for one pod, whose preferences exclude them (`pinfold.policies.preferences`)
+    # the CPUs that are in `reserved` only for one pod, whose preferences exclude them (`pinfold.policies.accepted_cpus`)
     unaccepted: CPUSet | None = None
 
     def unallocated_cpus(self, cpu_state: CPUState) -> CPUSet:
@@ -260,7 +260,7 @@ def allocate(
     result = taken | rest
     if manager.uneven_cores and (loose := result - manager.usable(result)):
         raise SMTAlignmentError.uneven(
-            loose, cpus, hint=_suggest_fewer_cpus(manager, candidates, cpus), shortage=Shortage()
+            loose, cpus, hint=_suggest_fewer_cpus(manager, candidates, cpus), shortage=LackOfRoom()
         )
     return result
 

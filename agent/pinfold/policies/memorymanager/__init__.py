@@ -48,7 +48,7 @@ Nodes 0 and 1 have 11 GiB free together. But node 0 serves a single-node block, 
 
 >>> allocate_memory(tables, {"memory": 10}, Hint(0b11, preferred=False), {})
 Traceback (most recent call last):
-pinfold.policies.refusal.MemoryAllocationError: Allocate failed due to [memorymanager] preferred hint \
+pinfold.policies.rejection.MemoryAllocationError: Allocate failed due to [memorymanager] preferred hint \
 violates NUMA node allocation, \
 which is unexpected
 """

@@ -14,8 +14,14 @@ from pinfold.model.cpuset import NodeMask
 from pinfold.model.pod import MEMORY
 from pinfold.model.state import MemoryState, State, nodes_of
 from pinfold.model.text.plurals import format_numa_nodes
+from pinfold.policies.memorymanager.missing_memory import (
+    NEGLIGIBLE_BYTES,
+    Available,
+    ByNode,
+    sum_available,
+    sum_on_nodes,
+)
 from pinfold.policies.memorymanager.overflow import count_spare_bytes
-from pinfold.policies.memorymanager.shortage import NEGLIGIBLE_BYTES, Available, ByNode, sum_available, sum_on_nodes
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.memorymanager.widened import format_pods, list_pod_names
 from pinfold.policies.pods.host_workloads import is_host_workload

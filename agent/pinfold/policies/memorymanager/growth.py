@@ -14,7 +14,7 @@ from pinfold.model.cpuset import NodeMask, bits, node_mask
 from pinfold.model.state import Blocks, NUMANodeState, nodes_of
 from pinfold.policies.memorymanager.placement import best_memory_hint, has_free
 from pinfold.policies.memorymanager.static import MachineState, Request, place, release
-from pinfold.policies.refusal import MemoryAllocationError
+from pinfold.policies.rejection import MemoryAllocationError
 from pinfold.policies.topologymanager.hints import CapacityHints, Hint, ProviderHints, ResourceHints
 from pinfold.policies.topologymanager.providers import breaks_groups, memory_family
 

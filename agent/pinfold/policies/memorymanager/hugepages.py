@@ -16,7 +16,7 @@ from pinfold.model.pod import Pod, is_hugepages
 from pinfold.model.state import Grants
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.policies.refusal import AllocationError
+from pinfold.policies.rejection import AllocationError
 
 # the reason recorded when a pod is admitted although too few hugepages are actually free
 HUGEPAGES_IN_USE = "HugepagesInUse"

@@ -20,7 +20,7 @@ from pinfold.model.state import Blocks, MemoryState, PodPhase, PodRecord, State,
 from pinfold.policies.memorymanager.static import requested
 from pinfold.policies.memorymanager.tables import blocks_by_owner
 from pinfold.policies.pods.qos import pod_qos
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 
 Owner = tuple[str, str]  # the pod's UID and the container's name, which is "" for a pod-level allocation
 

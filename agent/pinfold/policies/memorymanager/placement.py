@@ -11,7 +11,7 @@ from pinfold.model.cpuset import NodeMask, bits, node_ids, node_mask
 from pinfold.model.state import Blocks, NUMANodeState
 from pinfold.model.text.byte_sizes import format_exact_bytes
 from pinfold.policies.memorymanager.static import MachineState, Request, Reusable, place
-from pinfold.policies.refusal import MemoryAllocationError
+from pinfold.policies.rejection import MemoryAllocationError
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.policies.topologymanager.providers import breaks_groups, memory_family
 from pinfold.policies.topologymanager.search import narrowest

@@ -1,4 +1,4 @@
-"""A pod's CPU preferences: which CPUs it accepts as its exclusive CPUs. `pinfold.policies.preferences` applies them.
+"""A pod's CPU preferences: which CPUs it accepts as its exclusive CPUs. `pinfold.policies.accepted_cpus` applies them.
 
 A pod *requests* preferences with annotations, which can change at any time. They are *granted* together with its first exclusive
 CPUs, and then hold as long as the pod has any. The agent stores the granted ones in the `facts` of the record's pod, so a
@@ -20,7 +20,7 @@ from pinfold.model.pod import (
 )
 from pinfold.model.state import Grants, PodRecord, Resize
 from pinfold.policies.go_text import parse_bool
-from pinfold.policies.refusal import Refusal
+from pinfold.policies.rejection import RejectionError
 from pinfold.topology.machine import CPUTopology
 
 WHOLE_CORES, ONE_THREAD, ONE_L3 = "whole-cores", "one-thread-per-core", "one-l3-cache"
@@ -35,7 +35,7 @@ _USAGE = (
 )
 
 
-class InvalidPreferenceError(Refusal):
+class InvalidPreferenceError(RejectionError):
     """A pod's CPU preferences cannot be read. Only the hint quotes the pod, so that a redacted decision can be replayed."""
 
     reason = "InvalidCPUPreference"

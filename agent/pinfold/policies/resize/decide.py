@@ -31,7 +31,7 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.pods.validation import resize_violations
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, alone, resize_pinned
+from pinfold.policies.resize.pinned import ResizeRejectionError, alone, resize_pinned
 from pinfold.policies.resize.shortfall import node_shortfall, pinned_shortfall
 
 _NEVER = ResizeState.INFEASIBLE
@@ -69,13 +69,13 @@ def decide_resize(
     if never is not None:
         return never
     pinned = None
-    rejection: PinnedResizeRefusal | None = None
+    rejection: ResizeRejectionError | None = None
     if holds(grants, desired.uid) or _is_guaranteed(managers, allocated):
         try:
             pinned = resize_pinned(
                 managers, grants, record.first, allocated, desired, keep_first=not is_host_workload(desired.uid)
             )
-        except PinnedResizeRefusal as error:
+        except ResizeRejectionError as error:
             rejection = error
     if rejection is not None and rejection.never:
         lacks = pinned_shortfall(managers, alone(managers, grants, desired.uid), desired)

@@ -29,7 +29,7 @@ from pinfold.policies.memorymanager import static as memory_static
 from pinfold.policies.memorymanager.growth import growth_hints, replace_blocks, staying_hints
 from pinfold.policies.memorymanager.placement import has_free
 from pinfold.policies.peak import Peak, find_peak, list_init_containers
-from pinfold.policies.refusal import SMTAlignmentError, TopologyAffinityError
+from pinfold.policies.rejection import SMTAlignmentError, TopologyAffinityError
 from pinfold.policies.resize.anchors import PinnedMemory, find_resize_division
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.policies.topologymanager.hints import Hint, ProviderHints

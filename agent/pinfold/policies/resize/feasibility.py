@@ -15,9 +15,9 @@ from pinfold.policies.differences import find_obligations
 from pinfold.policies.grants import holds
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.cpu_preferences import valid_preferences
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.resize.granted import resize_completely, unpin_ineligible
-from pinfold.policies.resize.pinned import PinnedResizeRefusal, alone
+from pinfold.policies.resize.pinned import ResizeRejectionError, alone
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.policies.topologymanager.merge import merge
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
@@ -41,7 +41,7 @@ def fits_alone(managers: Managers, grants: Grants, record: PodRecord, target: Po
         obligations |= {Obligation.EXCLUSIVE_CPUS, Obligation.RESIZE}
     try:
         resize_completely(managers, own, replace(record, pod=target, obligations=obligations), devices)
-    except PinnedResizeRefusal:
+    except ResizeRejectionError:
         return False
     return True
 

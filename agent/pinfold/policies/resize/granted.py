@@ -16,6 +16,7 @@ from pinfold.model.derived import without_key
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import CPUState, Grants, Obligation, PodRecord, nodes_of
+from pinfold.policies.accepted_cpus import check_source, usable_preferences, with_whole_cores
 from pinfold.policies.allocation.gpu_memory import extend_memory
 from pinfold.policies.cpumanager.static import CPUManager, numa_nodes_of
 from pinfold.policies.cpumanager.whole_cores import whole_core_counts
@@ -27,10 +28,9 @@ from pinfold.policies.memorymanager.growth import limit_request
 from pinfold.policies.memorymanager.init_blocks import find_init_requests
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.peak import find_init_shortage
-from pinfold.policies.pods.sources import KUBELET_SOURCES
-from pinfold.policies.preferences import check_source, usable_preferences, with_whole_cores
-from pinfold.policies.refusal import Refusal, SMTAlignmentError
-from pinfold.policies.resize.pinned import PinnedResize, PinnedResizeRefusal, alone, resize_freely
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
+from pinfold.policies.rejection import RejectionError, SMTAlignmentError
+from pinfold.policies.resize.pinned import PinnedResize, ResizeRejectionError, alone, resize_freely
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 
 
@@ -54,7 +54,7 @@ def unpin_ineligible(managers: Managers, grants: Grants, pod: Pod) -> Grants:
 
 def resize_granted(
     managers: Managers, grants: Grants, record: PodRecord, devices: PodDevices | None
-) -> tuple[PinnedResize, PinnedResizeRefusal | None]:
+) -> tuple[PinnedResize, ResizeRejectionError | None]:
     """Give a pod that has an allocation as much of its size as fits. After a resize, call `unpin_ineligible` first.
 
     Returns the allocations afterwards, and why the pod does not have its whole allocation; None if it has.
@@ -63,7 +63,7 @@ def resize_granted(
     rejection = None
     try:
         result = resize_completely(managers, grants, record, devices)
-    except PinnedResizeRefusal as error:
+    except ResizeRejectionError as error:
         result, rejection = _resize_partly(managers, grants, record, devices), error
     if result.grants != grants:
         after, affinities = extend_memory(managers, result.grants, record.pod.uid, devices)
@@ -74,10 +74,10 @@ def resize_granted(
 def resize_completely(
     managers: Managers, grants: Grants, record: PodRecord, devices: PodDevices | None
 ) -> PinnedResize:
-    """Give a pod its whole size, or raise PinnedResizeRefusal."""
+    """Give a pod its whole size, or raise ResizeRejectionError."""
     try:
         return _resize_to(managers, grants, record, find_requests(managers, grants, record), devices)
-    except PinnedResizeRefusal:
+    except ResizeRejectionError:
         if devices is not None and (devices.containers or devices.unpinned) and managers.follows_devices:
             # As at admission, the division of one container must not take the only room of another.
             packing = replace(managers, config=replace(managers.config, divides_cpus=False))
@@ -86,7 +86,7 @@ def resize_completely(
             raise
         uid, own = record.pod.uid, _own_managers(managers, grants, record)
         for reduced in list_without_narrow_core(own, grants, uid, grants.cpu.held_by(uid)):
-            with suppress(PinnedResizeRefusal):
+            with suppress(ResizeRejectionError):
                 return _resize_to(managers, reduced, record, find_requests(managers, grants, record), devices)
         raise
 
@@ -124,7 +124,7 @@ def _resize_partly(managers: Managers, grants: Grants, record: PodRecord, device
 
     def attempt(target: ExclusiveRequests) -> None:
         nonlocal reached, result
-        with suppress(PinnedResizeRefusal):
+        with suppress(ResizeRejectionError):
             step = _resize_to(managers, result.grants, record, target, devices, is_partial=True)
             result = PinnedResize(step.grants, {**result.affinities, **step.affinities})
             reached = target
@@ -152,7 +152,7 @@ def _resize_to(
     *,
     is_partial: bool = False,
 ) -> PinnedResize:
-    """Resize under the rules that apply to the pod. Raises PinnedResizeRefusal."""
+    """Resize under the rules that apply to the pod. Raises ResizeRejectionError."""
     pod = record.pod
     own = _own_managers(managers, grants, record)
     if own.cpu is not None:
@@ -161,13 +161,13 @@ def _resize_to(
         _check_whole_cores(own.cpu, grants, pod, asked)
     try:
         return resize_freely(own, grants, record.first, asked, pod, devices, is_partial=is_partial)
-    except PinnedResizeRefusal as rejection:
+    except ResizeRejectionError as rejection:
         # The topology policy rejects every increase of a pod that is already on too many NUMA nodes. It may grow on those.
         before = _list_numa_nodes(managers, grants, pod)
         if not rejection.never or all(nodes.bit_count() <= 1 for nodes in before.values()):
             raise
         for node in (grants, alone(managers, grants, pod.uid)):
-            with suppress(PinnedResizeRefusal):
+            with suppress(ResizeRejectionError):
                 relaxed = resize_freely(
                     as_best_effort(own), node, record.first, asked, pod, devices, is_partial=is_partial
                 )
@@ -191,12 +191,12 @@ def _list_numa_nodes(managers: Managers, grants: Grants, pod: Pod) -> dict[str, 
 def _check_source(managers: Managers, record: PodRecord) -> None:
     try:
         check_source(managers, record.pod, is_standalone=record.source not in KUBELET_SOURCES)
-    except Refusal as error:
-        raise PinnedResizeRefusal(str(error), never=True, detail=error.reason, hint=error.hint) from error
+    except RejectionError as error:
+        raise ResizeRejectionError(str(error), never=True, detail=error.reason, hint=error.hint) from error
 
 
 def _check_whole_cores(manager: CPUManager, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> None:
-    """Raise PinnedResizeRefusal if a changed number of CPUs is not a multiple of the core size, with full-pcpus-only."""
+    """Raise ResizeRejectionError if a changed number of CPUs is not a multiple of the core size, with full-pcpus-only."""
     entries = grants.cpu.entries.get(pod.uid, {})
     sizes = [(count, len(entries.get(name, ()))) for name, count in asked.cpus.items()]
     if pod.uid in grants.cpu.pod_entries or pod.uid in grants.memory.pod_entries:
@@ -204,7 +204,7 @@ def _check_whole_cores(manager: CPUManager, grants: Grants, pod: Pod, asked: Exc
     for count, held in sizes:
         if count != held and not manager.allows(count):
             error = SMTAlignmentError.not_multiple(count, manager.allocation_granularity)
-            raise PinnedResizeRefusal(str(error), never=True, detail=error.reason, hint=error.hint)
+            raise ResizeRejectionError(str(error), never=True, detail=error.reason, hint=error.hint)
 
 
 def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> ExclusiveRequests:

@@ -11,13 +11,13 @@ from dataclasses import replace
 from pinfold.model.cpuset import CPUSet, NodeMask, union
 from pinfold.model.pod import Container, ContainerKind
 from pinfold.model.state import nodes_of
+from pinfold.policies.accepted_cpus import without_whole_cores
 from pinfold.policies.cpumanager.reuse import count_reused_cpus, find_reusable_cpus, find_running_cpus, reuse_cpus
 from pinfold.policies.cpumanager.static import cpus_of_numa_nodes, numa_nodes_of
 from pinfold.policies.memorymanager.init_blocks import find_init_requests, place_init_blocks, remove_init_blocks
 from pinfold.policies.memorymanager.static import Request
 from pinfold.policies.peak import find_init_shortage, sum_blocks
-from pinfold.policies.preferences import without_whole_cores
-from pinfold.policies.refusal import TopologyAffinityError
+from pinfold.policies.rejection import TopologyAffinityError
 from pinfold.policies.resize.draft import ResizeDraft
 from pinfold.policies.topologymanager.hints import Hint
 
@@ -34,7 +34,7 @@ def resize_init_containers(draft: ResizeDraft, get_numa_affinity: _Align) -> Non
 
     get_numa_affinity: a function that returns the NUMA affinity for an init container that needs more resources from the node.
 
-    Raises Refusal or NotEnoughCPUs.
+    Raises RejectionError or NotEnoughCPUs.
     """
     release_init_memory(draft)
     requests = _find_memory_requests(draft)

@@ -19,22 +19,7 @@ from pinfold.model.derived import without_keys
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Container, ContainerKind, Pod
 from pinfold.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
-from pinfold.policies.allocation.locality import sort_by_devices
-from pinfold.policies.allocation.scopes import check_minimum_shared_pool
-from pinfold.policies.avoidance import avoid_confined_cpus
-from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
-from pinfold.policies.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus
-from pinfold.policies.cpumanager.static import CPUManager, numa_nodes_of
-from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
-from pinfold.policies.grants import fresh, release_surplus_cpus
-from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager import static as memory_static
-from pinfold.policies.memorymanager.growth import bytes_of, limit_request, narrow_blocks
-from pinfold.policies.memorymanager.placement import has_free
-from pinfold.policies.node_fit import in_words
-from pinfold.policies.peak import find_peak, list_init_containers
-from pinfold.policies.pods.cpu_preferences import granted_preferences
-from pinfold.policies.preferences import (
+from pinfold.policies.accepted_cpus import (
     describe_restriction,
     effective_preferences,
     finish_restricted,
@@ -44,7 +29,22 @@ from pinfold.policies.preferences import (
     usable_preferences,
     with_whole_cores,
 )
-from pinfold.policies.refusal import Refusal, SMTAlignmentError, TopologyAffinityError
+from pinfold.policies.allocation.locality import sort_by_devices
+from pinfold.policies.allocation.scopes import check_minimum_shared_pool
+from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
+from pinfold.policies.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus
+from pinfold.policies.cpumanager.static import CPUManager, numa_nodes_of
+from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
+from pinfold.policies.grants import fresh, release_surplus_cpus
+from pinfold.policies.host_units.avoidance import avoid_confined_cpus
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager import static as memory_static
+from pinfold.policies.memorymanager.growth import bytes_of, limit_request, narrow_blocks
+from pinfold.policies.memorymanager.placement import has_free
+from pinfold.policies.node_fit import in_words
+from pinfold.policies.peak import find_peak, list_init_containers
+from pinfold.policies.pods.cpu_preferences import granted_preferences
+from pinfold.policies.rejection import RejectionError, SMTAlignmentError, TopologyAffinityError
 from pinfold.policies.resize.draft import ResizeDraft
 from pinfold.policies.resize.init_containers import release_init_memory, resize_init_containers
 from pinfold.policies.resize.pod_level import resize_pod_level
@@ -54,7 +54,7 @@ from pinfold.policies.topologymanager.options import TopologyScope
 _NewDraft = Callable[[Managers, Grants], ResizeDraft]
 
 
-class PinnedResizeRefusal(Refusal):
+class ResizeRejectionError(RejectionError):
     """A rejected resize of a pod with exclusive CPUs or pinned memory.
 
     never: whether the resize is infeasible, that is, rejected even on an otherwise empty node.
@@ -85,7 +85,7 @@ def resize_pinned(
     new: the pod at its desired size, which must have the same QoS class.
     keep_first: whether the initial allocation is the pod's minimum. If False, the pod may shrink below it.
 
-    Raises PinnedResizeRefusal if the resize is deferred or infeasible.
+    Raises ResizeRejectionError if the resize is deferred or infeasible.
     """
     managers = with_whole_cores(managers, granted_preferences(new))
     asked = exclusive_requests(new, managers.gates)
@@ -97,7 +97,7 @@ def resize_pinned(
 
 
 def check_pin_resize(managers: Managers, grants: Grants, first: FirstGrant, old: Pod, new: Pod) -> None:
-    """Raise PinnedResizeRefusal if `resize_pinned` rejects a `pinfold pin` pod's new size, whichever CPUs it would get."""
+    """Raise ResizeRejectionError if `resize_pinned` rejects a `pinfold pin` pod's new size, whichever CPUs it would get."""
     asked = exclusive_requests(new, managers.gates)
     floor = _relax_minimum_allocation(_minimum_allocation(grants, first, new.uid), asked)
     _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
@@ -117,7 +117,7 @@ def resize_freely(
     """Resize without the restrictions of KEP-5554: a pod may shrink below its initial allocation, and get its first CPUs.
 
     is_partial, region: see `ResizeDraft`.
-    Raises PinnedResizeRefusal.
+    Raises ResizeRejectionError.
     """
     initial = _minimum_allocation(grants, first, pod.uid)
     floor = _relax_minimum_allocation(initial, asked)
@@ -132,7 +132,7 @@ def resize_freely(
 def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
     try:
         usual = _try_resize(managers, grants, pod, new_draft)
-    except (Refusal, NotEnoughCPUs) as rejection:
+    except (RejectionError, NotEnoughCPUs) as rejection:
         note, draft = "", new_draft(managers, grants)
         if managers.cpu is not None and managers.cpu.isolated and (draft.asked.cpus or draft.asked.pod_cpus):
             note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
@@ -140,11 +140,11 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
         note += describe_restriction(restrict_for_pod(managers, grants, pod)[-1], grants, wanted)
         try:
             _try_resize(managers, alone(managers, grants, pod.uid), pod, new_draft)
-        except (Refusal, NotEnoughCPUs) as never:
-            raise PinnedResizeRefusal(
+        except (RejectionError, NotEnoughCPUs) as never:
+            raise ResizeRejectionError(
                 f"{never}{note}", never=True, detail=_rejection_reason(never), hint=never.hint
             ) from never
-        raise PinnedResizeRefusal(
+        raise ResizeRejectionError(
             f"{rejection}{note}", never=False, detail=_rejection_reason(rejection), hint=rejection.hint
         ) from rejection
     if not managers.config.confined_cpus:
@@ -153,7 +153,7 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
     def resize_again(managers: Managers, grants: Grants) -> PinnedResize | None:
         try:
             return _try_resize(managers, grants, pod, new_draft)
-        except (Refusal, NotEnoughCPUs):
+        except (RejectionError, NotEnoughCPUs):
             return None
 
     draft = new_draft(managers, grants)
@@ -162,7 +162,7 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
     return replace(best, grants=after)
 
 
-def _rejection_reason(rejection: Refusal | NotEnoughCPUs) -> str:
+def _rejection_reason(rejection: RejectionError | NotEnoughCPUs) -> str:
     return "OutOfcpu" if isinstance(rejection, NotEnoughCPUs) else rejection.reason
 
 
@@ -266,7 +266,7 @@ def _reject_cpu_resize_under_none_policy(
     pod_cpus = grants.cpu.pod_entries.get(pod.uid, CPUSet())
     held = union([pod_cpus, *grants.cpu.entries.get(pod.uid, {}).values()])
     if held and (old_requests.cpus, old_requests.pod_cpus) != (new_requests.cpus, new_requests.pod_cpus):
-        raise PinnedResizeRefusal(
+        raise ResizeRejectionError(
             f"Resize is infeasible: pod {pod.name} keeps the exclusive CPUs {held} until it terminates; "
             "they cannot be resized with cpuManagerPolicy none",
             never=True,
@@ -279,7 +279,7 @@ def _validate_cpu_resize(
     manager: CPUManager, display_name: str, desired_count: int, current_cpus: CPUSet, initial_cpus: CPUSet
 ) -> None:
     if current_cpus and not desired_count:
-        raise PinnedResizeRefusal(
+        raise ResizeRejectionError(
             f"Resize is infeasible: {display_name} keeps the exclusive CPUs {current_cpus} for its lifetime, but "
             "its new request is not a whole number of CPUs",
             never=True,
@@ -287,7 +287,7 @@ def _validate_cpu_resize(
             hint="request a whole number of CPUs",
         )
     if desired_count and not current_cpus:
-        raise PinnedResizeRefusal(
+        raise ResizeRejectionError(
             f"Resize is infeasible: {display_name} would need exclusive CPUs, "
             "but a running container cannot leave the shared pool",
             never=True,
@@ -295,7 +295,7 @@ def _validate_cpu_resize(
             hint="recreate the pod with this request, or use a fractional CPU request",
         )
     if desired_count < len(initial_cpus):
-        raise PinnedResizeRefusal(
+        raise ResizeRejectionError(
             f"Resize is infeasible: {display_name} cannot shrink to {in_words('cpu', desired_count)}, "
             f"below its initial allocation of {len(initial_cpus)} (CPUs {initial_cpus})",
             never=True,
@@ -304,13 +304,13 @@ def _validate_cpu_resize(
         )
     if desired_count != len(current_cpus) and not manager.allows(desired_count):
         smt = SMTAlignmentError.not_multiple(desired_count, manager.allocation_granularity)
-        raise PinnedResizeRefusal(str(smt), never=True, detail=smt.reason, hint=smt.hint)
+        raise ResizeRejectionError(str(smt), never=True, detail=smt.reason, hint=smt.hint)
 
 
 def _validate_memory_resize(display_name: str, desired_bytes: Mapping[str, int], initial_blocks: Blocks) -> None:
     for block in initial_blocks:
         if desired_bytes.get(block.type, 0) < block.size:
-            raise PinnedResizeRefusal(
+            raise ResizeRejectionError(
                 f"Resize is infeasible: {display_name} cannot shrink to {desired_bytes.get(block.type, 0)} "
                 f"bytes of {block.type}, below its initial allocation of {block.size}",
                 never=True,
@@ -331,7 +331,7 @@ def _try_resize(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDra
     choices = restrict_managers(managers, grants, pod, wanted)
     *first, last = sort_by_devices(managers, choices, new_draft(managers, grants).devices, grants.cpu.default, 0)
     for each in first:
-        with suppress(Refusal, NotEnoughCPUs):
+        with suppress(RejectionError, NotEnoughCPUs):
             return attempt(each)
     return attempt(last)
 
@@ -396,7 +396,7 @@ def _resize_containers(draft: ResizeDraft) -> None:
     """Resize a pod that has no pod-level allocation: apply all decreases first, then the increases in spec order.
 
     Each increase uses the container's topology hint, or the pod's hint if the topology scope is `pod`.
-    Raises Refusal or NotEnoughCPUs.
+    Raises RejectionError or NotEnoughCPUs.
     """
     containers = [each for each in draft.pod.containers if each.kind is not ContainerKind.INIT]
     for container in containers:

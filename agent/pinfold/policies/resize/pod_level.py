@@ -10,6 +10,7 @@ from pinfold.model.derived import without_key, without_keys
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Container, ContainerKind, Pod
 from pinfold.model.state import Blocks, nodes_of
+from pinfold.policies.accepted_cpus import without_whole_cores
 from pinfold.policies.allocation.demands import (
     POD_SHARED_POOL,
     choose_slices,
@@ -27,14 +28,13 @@ from pinfold.policies.cpumanager.growth import grow, with_held_siblings
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.eligibility import shares_cpus
 from pinfold.policies.memorymanager.growth import bytes_of, narrow_blocks
-from pinfold.policies.preferences import without_whole_cores
-from pinfold.policies.refusal import SMTAlignmentError
+from pinfold.policies.rejection import SMTAlignmentError
 from pinfold.policies.resize.draft import ResizeDraft
 from pinfold.policies.topologymanager.hints import Hint
 
 
 def resize_pod_level(draft: ResizeDraft) -> None:
-    """Resize the pod-level allocation, then each container's share of it. Raises Refusal or NotEnoughCPUs."""
+    """Resize the pod-level allocation, then each container's share of it. Raises RejectionError or NotEnoughCPUs."""
     if draft.may_pin and draft.pod_cpus is None and draft.asked.pod_cpus:
         draft.pod_cpus = union(draft.cpus.values())
     has_fewer_cpus = draft.asked.pod_cpus < len(draft.pod_cpus or draft.initial.pod_cpus or CPUSet())

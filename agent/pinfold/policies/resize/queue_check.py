@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, ResizeState, State
-from pinfold.policies.pods.sources import source_traits
+from pinfold.policies.pods.source_kinds import source_traits
 from pinfold.policies.resize.state import as_status
 
 

@@ -12,6 +12,7 @@ from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, u
 from pinfold.model.derived import without_keys
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import Blocks, Grants, Shortfall, nodes_of
+from pinfold.policies.accepted_cpus import restrict_for_pod
 from pinfold.policies.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
 from pinfold.policies.managers import Managers
@@ -19,7 +20,6 @@ from pinfold.policies.memorymanager.init_blocks import find_init_requests
 from pinfold.policies.memorymanager.static import release
 from pinfold.policies.node_fit import OutOfResource
 from pinfold.policies.peak import find_init_shortage, find_peak, list_init_containers
-from pinfold.policies.preferences import restrict_for_pod
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 from pinfold.policies.topologymanager.providers import memory_family
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet, NodeMask, bits, node_ids, node_mask
 from pinfold.model.state import NUMANodeState
+from pinfold.policies.topologymanager.hint_tables import Universe, hint_table, numbers, preferred_sizes
 from pinfold.policies.topologymanager.hints import CapacityHints, Hint, Requirement, ResourceHints
 from pinfold.policies.topologymanager.search import least_size, narrowest_size
-from pinfold.policies.topologymanager.tables import Universe, hint_table, numbers, preferred_sizes
 from pinfold.topology.machine import CPUTopology
 
 MOST_LISTED_NODES = 16  # 65535 hints

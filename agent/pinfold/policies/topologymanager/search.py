@@ -15,11 +15,11 @@ from itertools import combinations
 from typing import TypeAlias
 
 from pinfold.model.cpuset import NodeMask, bits
-from pinfold.policies.topologymanager import tables as hint_tables
+from pinfold.policies.topologymanager import hint_tables
 from pinfold.policies.topologymanager.distances import NUMADistances, fittest
+from pinfold.policies.topologymanager.hint_tables import MOST_TABLE_NODES, TABLE_NODES, TableSearch, Universe
 from pinfold.policies.topologymanager.hints import CapacityHints, Hint, MergeHints, Requirement, SearchResult
 from pinfold.policies.topologymanager.packing import Budget, BudgetExhaustedError, Packing, Slack, best_of_size
-from pinfold.policies.topologymanager.tables import MOST_TABLE_NODES, TABLE_NODES, TableSearch, Universe
 
 MOST_LISTED = 64  # with more explicitly listed masks than this, tables are faster than packing
 MOST_WAYS = 4096  # the maximum number of combinations of explicitly listed masks to consider per resource

@@ -27,7 +27,7 @@ from pinfold.policies.grants import remove
 from pinfold.policies.managers import Managers
 from pinfold.policies.topologymanager.options import TopologyPolicyName
 from pinfold.reconcile.beside_kubelet import PAUSED
-from pinfold.reconcile.devices import DEVICES_AWAITED, lacks_tokens
+from pinfold.reconcile.devices.assigned import DEVICES_AWAITED, lacks_tokens
 
 _TOKENS_PER_CPU = 4  # a pod that shrinks keeps its tokens
 

@@ -36,14 +36,14 @@ from pinfold.policies.pods.requests import pod_level_resources_set
 from pinfold.policies.topologymanager.devices import free_device_hints
 from pinfold.policies.topologymanager.merge import merge
 from pinfold.policies.topologymanager.options import TopologyPolicy, TopologyPolicyName, TopologyScope
-from pinfold.reconcile.claim_admission import admit_without_claims
-from pinfold.reconcile.devices import (
+from pinfold.reconcile.devices.assigned import (
     explain_misalignment,
     find_unpinned_cpus,
     requested_tokens,
     with_local_devices,
     with_unpinned_cpus,
 )
+from pinfold.reconcile.devices.claim_admission import admit_without_claims
 from pinfold.reconcile.tokens.cpu_tokens import count_free_tokens
 
 _MAX_CHOICES = 64  # bounds the trial admissions of one pod; the choices on the fewest NUMA nodes come first

@@ -12,10 +12,10 @@ from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import Managers
-from pinfold.policies.pods.sources import source_traits
+from pinfold.policies.pods.source_kinds import source_traits
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.beside_kubelet import is_static_pod
-from pinfold.reconcile.devices import requested_device_resources, requested_tokens
+from pinfold.reconcile.devices.assigned import requested_device_resources, requested_tokens
 
 # These names are those of charts/pinfold/templates/cpu-tokens-policy.yaml.
 POLICY_NAME = "pinfold-exclusive-cpus"  # of the MutatingAdmissionPolicy and of its binding

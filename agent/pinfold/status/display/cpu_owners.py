@@ -8,10 +8,10 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import ContainerKind
 from pinfold.model.state import State
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.accepted_cpus import find_idle_cpus
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.managers import Managers
-from pinfold.policies.preferences import find_idle_cpus
-from pinfold.policies.room import effective_reservations, list_short_pods
+from pinfold.policies.resize_reservations import effective_reservations, list_short_pods
 from pinfold.topology.display.svg import HUES, OWNER_LOOKS, CPUOwner
 
 RESERVED = CPUOwner("reserved for the system", "reserved")

@@ -11,7 +11,7 @@ from pinfold.model.isolation import Isolation
 from pinfold.model.state import Affinity, Blocks, Grants, PodProblem, PodRecord, State
 from pinfold.model.status_keys import NUMAEntry, RejectedPodEntry, Status
 from pinfold.occupancy.rules.values import Occupancy
-from pinfold.policies.admission.placements import placements
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.proto import node_v1_pb2 as v1

@@ -5,12 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from pinfold.checkpoints.formats.allocations import (
-    block_objects,
-    encode_core_types,
-    encode_idle_cpus,
-    encode_preferences,
-)
 from pinfold.enforcement.rules.intents import LoweredLimits
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.enforcement.rules.verification import (
@@ -44,8 +38,14 @@ from pinfold.model.status_keys import (
     SharingFields,
     Status,
 )
+from pinfold.pods.formats.allocation_fields import (
+    block_objects,
+    encode_core_types,
+    encode_idle_cpus,
+    encode_preferences,
+)
 from pinfold.pods.formats.resource_claims import encode_claimed_devices
-from pinfold.policies.admission.placements import find_allocated_limit_excess, placements, with_shared_pool
+from pinfold.policies.allocation.container_resources import find_allocated_limit_excess, placements, with_shared_pool
 from pinfold.policies.allocation.shared_cpus import SpecialCPUs
 from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.grants import ResizeReservation
@@ -55,9 +55,9 @@ from pinfold.policies.pods.cpu_limits import describe_lowered_limits
 from pinfold.policies.pods.host_workloads import is_host_workload, systemd_service_for_pod
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.resize.state import conditions
-from pinfold.policies.room import describe_blocking_pods, effective_reservations, waiting_target
+from pinfold.policies.resize_reservations import describe_blocking_pods, effective_reservations, waiting_target
 from pinfold.reconcile.late_starts import describe_unpinned_start
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import hint_for_infeasible_resize
 from pinfold.status.formats.interference import encode_measurement
 from pinfold.status.formats.problems import decode_problems, encode_problem
@@ -80,7 +80,7 @@ class AgentCondition:
 class PodFacts:
     """What a running agent knows about its pods beyond the state. Except in `rejected`, the keys are pod UIDs."""
 
-    rejected: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
+    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # by "namespace/name"
     misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # why the devices are not beside the CPUs
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the containers that started unpinned
     held: Collection[str] = ()  # the pods whose containers are kept from starting
@@ -159,7 +159,7 @@ def encode_status(
     }
 
 
-def _encode_rejection(rejection: Refused, managers: Managers) -> RejectedPodEntry:
+def _encode_rejection(rejection: RejectedPod, managers: Managers) -> RejectedPodEntry:
     return {
         "uid": rejection.pod.uid,
         "namespace": rejection.pod.namespace,

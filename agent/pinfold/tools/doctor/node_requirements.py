@@ -30,7 +30,7 @@ from pinfold.model.state import State
 from pinfold.model.status_keys import PodIdentity, PodNote, Status, get_note
 from pinfold.model.text.plurals import format_count, format_cpus, join_names
 from pinfold.model.text.verdicts import format_cause
-from pinfold.policies.host_confinement import (
+from pinfold.policies.host_units.conflicts import (
     CONFLICT_HINT,
     Confinement,
     advise_on_conflict,

@@ -12,7 +12,7 @@ from pinfold.daemon.observe.claim_watch import list_numa_nodes_with_cpus
 from pinfold.errors import AgentError
 from pinfold.pods.device_locality import locate_slice_devices
 from pinfold.pods.formats.resource_claims import decode_resource_slice
-from pinfold.reconcile.claimed_devices import index_slices
+from pinfold.reconcile.devices.claimed import index_slices
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.topology.machine import Machine
 

@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet, union
-from pinfold.policies.host_confinement import AFFINITY, Confinement
+from pinfold.policies.host_units.conflicts import AFFINITY, Confinement
 from pinfold.tools.installation.host import UNIT, Host, read_text
 
 # A wrong match is harmless, because `decide_affinity` uses only CPUs that explain a thread's affinity.

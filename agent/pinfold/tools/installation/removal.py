@@ -38,7 +38,7 @@ from pinfold.parts.device_plugin.directory import PluginDirectory
 from pinfold.parts.teams.evictions_file import EvictionsFileError
 from pinfold.parts.teams.offline_return import EvictedServices, format_start_command
 from pinfold.pins.exec_cgroups import PARENT
-from pinfold.policies.host_confinement import Confinement
+from pinfold.policies.host_units.conflicts import Confinement
 from pinfold.startup.foreign_state import has_kubelet_pods, is_state_foreign, read_state_or_empty
 from pinfold.support.file_types import exists, is_dir
 from pinfold.tools.installation import pins

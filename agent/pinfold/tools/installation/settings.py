@@ -15,7 +15,7 @@ from pinfold.config.load import load
 from pinfold.config.schema import Config
 from pinfold.config.single_keys import read_keys
 from pinfold.errors import AgentError
-from pinfold.policies.pods.sources import KUBELET_SOURCES
+from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.tools.installation.host import CONFIG_DIRECTORY, UNIT, Host
 
 # The keys that say where pinfold has made changes.

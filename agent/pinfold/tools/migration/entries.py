@@ -21,7 +21,7 @@ from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.memorymanager.static import MachineState, charge, fresh_machine_state
 from pinfold.policies.memorymanager.tables import count, find_memory_groups
 from pinfold.policies.pods.requests import pod_level_resources_set
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.tools.migration.readmission import StartingKubelet, name_pod
 from pinfold.topology.machine import CPUTopology
 

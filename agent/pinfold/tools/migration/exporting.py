@@ -20,7 +20,7 @@ from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import read_machine
 from pinfold.errors import BadInputError
 from pinfold.model.state import State
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.support.file_types import exists
 from pinfold.tools.migration.importing import (
     HANDED_BACK,

@@ -28,7 +28,7 @@ from pinfold.model.pod import CPU, Container, Pod, PodStatus, QOSClass, Resource
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.model.versions import parse_minor_version
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.startup.kubelet_devices import kubelet_topology
 from pinfold.tools.migration.readmission import RunningNode
 

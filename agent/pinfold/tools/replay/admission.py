@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from pinfold.checkpoints.formats.allocations import block_objects
 from pinfold.checkpoints.formats.state import decode_grants
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet, node_ids
@@ -14,9 +13,10 @@ from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import EMPTY_STATE, Grants, PodRecord
+from pinfold.pods.formats.allocation_fields import block_objects
 from pinfold.pods.formats.stored_pods import decode_logged_pod
-from pinfold.policies.admission.placements import placements
 from pinfold.policies.admission.pod import admit_pod
+from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.allocation.shared_cpus import SpecialCPUs
@@ -25,8 +25,8 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.topologymanager.devices import device_hints
-from pinfold.reconcile.records.decisions import decode_devices, decode_reservations
-from pinfold.reconcile.records.node import JSONObject, cpu_facts, decode_config, encode_grants, start_or_error
+from pinfold.reconcile.decision_log.node import JSONObject, cpu_facts, decode_config, encode_grants, start_or_error
+from pinfold.reconcile.decision_log.records import decode_devices, decode_reservations
 from pinfold.tools.replay.runner import Context
 from pinfold.topology.machine import Machine
 

@@ -27,8 +27,8 @@ from pinfold.pods.formats.stored_pods import decode_logged_pod
 from pinfold.policies.allocation.pod_level import POD_SCOPE_REJECTION
 from pinfold.policies.allocation.scopes import NO_LOCALITY
 from pinfold.policies.cpumanager.static import exclusive_cpus
-from pinfold.policies.refusal import TopologyAffinityError
-from pinfold.reconcile.records.node import JSONObject
+from pinfold.policies.rejection import TopologyAffinityError
+from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.tools.replay.runner import BAD_RECORD
 
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")

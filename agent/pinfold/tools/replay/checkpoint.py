@@ -9,7 +9,7 @@ from pinfold.checkpoints.formats.kubelet.cpu_manager import read_cpu_checkpoint
 from pinfold.checkpoints.formats.kubelet.go_json import as_text
 from pinfold.checkpoints.formats.kubelet.memory_manager import read_memory_checkpoint
 from pinfold.errors import BadInputError
-from pinfold.reconcile.records.node import JSONObject
+from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.tools.replay.runner import Context
 
 READERS = {"cpu": read_cpu_checkpoint, "memory": read_memory_checkpoint}

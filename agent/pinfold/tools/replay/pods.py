@@ -21,7 +21,7 @@ from pinfold.policies.pods.requests import (
     resize_deferred,
     resize_infeasible,
 )
-from pinfold.reconcile.records.node import JSONObject
+from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.support.parsing.fields import Field
 from pinfold.tools.replay.runner import Context
 

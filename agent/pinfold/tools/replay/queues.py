@@ -32,7 +32,7 @@ from pinfold.parts.queues.values import (
     ResourceQuantities,
 )
 from pinfold.pods.formats.pods import decode_pod
-from pinfold.reconcile.records.node import JSONObject
+from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.tools.replay.runner import Context
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
 from pinfold.errors import AgentError, BadInputError
-from pinfold.reconcile.records.node import JSONObject, decode_machine
+from pinfold.reconcile.decision_log.node import JSONObject, decode_machine
 from pinfold.topology.machine import Machine
 
 _FUNCTIONS: Mapping[str, str] = {

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pinfold.policies.grants import fresh
-from pinfold.reconcile.records.node import JSONObject, cpu_facts, decode_config, start_or_error
+from pinfold.reconcile.decision_log.node import JSONObject, cpu_facts, decode_config, start_or_error
 from pinfold.tools.replay.runner import Context
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs, PickOptions, take_cpus
-from pinfold.reconcile.records.node import JSONObject
+from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.tools.replay.runner import Context
 
 

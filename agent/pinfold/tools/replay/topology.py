@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pinfold.reconcile.records.node import JSONObject, decode_machine
+from pinfold.reconcile.decision_log.node import JSONObject, decode_machine
 from pinfold.tools.replay.runner import Context
 
 

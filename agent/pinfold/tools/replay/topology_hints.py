@@ -12,7 +12,7 @@ from pinfold.policies.topologymanager.hints import Hint, ProviderHints, Resource
 from pinfold.policies.topologymanager.merge import merge
 from pinfold.policies.topologymanager.options import TopologyOptionError, TopologyScope, validate_topology_options
 from pinfold.policies.topologymanager.providers import cpu_hints, enumerate_hints, memory_hints
-from pinfold.reconcile.records.node import JSONObject
+from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.tools.replay.runner import Context
 
 

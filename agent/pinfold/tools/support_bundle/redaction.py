@@ -193,7 +193,7 @@ class Redaction:
         return {self.name(name, "c"): value for name, value in by_container.items()}
 
     def record(self, record: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Redact a decision record (`pinfold.reconcile.records.decisions`)."""
+        """Redact a decision record (`pinfold.reconcile.decision_log.records`)."""
         if record.get("kind") != "admission":
             return record
         asked, want = record["input"], record["want"]

@@ -17,7 +17,7 @@ from pinfold.occupancy.annotations.allocations import ALLOCATIONS
 from pinfold.parts.scheduler.rules.forecast import AWAITS_REPORT, PREEMPTING, Forecast
 from pinfold.parts.scheduler.rules.placement import UNREADABLE
 from pinfold.parts.scheduler.rules.room import NO_DEVICES, NO_NUMA_NODE
-from pinfold.reconcile.devices import is_awaiting
+from pinfold.reconcile.devices.assigned import is_awaiting
 from tests.harness.nodes import node as managers_of
 from tests.occupancy.cluster.agents import NOW, small
 from tests.parts.scheduler.rules.kubelets import GPU, Node, document, job, pending, requested

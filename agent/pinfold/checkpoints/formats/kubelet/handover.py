@@ -48,7 +48,7 @@ from pinfold.policies.go_text import parse_bool
 from pinfold.policies.memorymanager.static import MachineState
 from pinfold.policies.memorymanager.tables import count
 from pinfold.policies.peak import list_init_containers, sum_blocks
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
 
 @dataclass(frozen=True, slots=True)

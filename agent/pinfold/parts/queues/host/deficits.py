@@ -17,13 +17,13 @@ from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.model.cpuset import CPUSet, NodeMask, node_mask
 from pinfold.model.pod import CPU, Pod
 from pinfold.model.state import State
+from pinfold.policies.accepted_cpus import find_accepted_cpus
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import NodeCapacity, amount, pod_requests_as_integers
 from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.cpu_preferences import CPUPreferences, valid_preferences
-from pinfold.policies.preferences import find_accepted_cpus
-from pinfold.policies.refusal import Refusal
+from pinfold.policies.rejection import RejectionError
 from pinfold.policies.topologymanager.options import TopologyPolicyName
 from pinfold.reconcile.queue_gate import Victim
 
@@ -83,7 +83,7 @@ class NodeHoldings:
         count = memory.pop(CPU, 0)
         try:
             accepted = find_accepted_cpus(managers.machine, pod, wanted) if wanted else [managers.machine.topology.all]
-        except Refusal:
+        except RejectionError:
             return []
         everywhere = self._find_node_deficits(pod, count)
         is_aligned = managers.topology.name.is_strict

@@ -36,7 +36,7 @@ from pinfold.parts.queues.values import QueueShares, ResourceQuantities
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
 from pinfold.policies.pods.priority_classes import PriorityClasses
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.queue_gate import QueueVerdict, charged_pod, describe_claim
 
 _RECENT_STATES = 4  # a search alternates between the real state and a few trials

@@ -28,8 +28,8 @@ from pinfold.parts.scheduler.rules.room import NO_DEVICES, NO_NUMA_NODE, SPLIT_W
 from pinfold.parts.scheduler.rules.shapes import Needs, Shape, find_needs
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.refusal import TopologyAffinityError
-from pinfold.reconcile.devices import requested_tokens
+from pinfold.policies.rejection import TopologyAffinityError
+from pinfold.reconcile.devices.assigned import requested_tokens
 from pinfold.reconcile.tokens.device_choice import Prediction, list_device_requests
 
 AWAITS_REPORT = "pinfold: the node's next report is needed"

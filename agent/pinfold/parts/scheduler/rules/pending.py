@@ -9,12 +9,12 @@ from typing import NamedTuple
 from pinfold.model.pod import Pod, most_at_once
 from pinfold.parts.scheduler.rules.shapes import Shape, decode_shape
 from pinfold.pods.formats.pods import JSONObject
+from pinfold.policies.accepted_cpus import UnavailablePreferenceError, check_kubelet_preferences
 from pinfold.policies.eligibility import exclusive_requests
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
-from pinfold.policies.preferences import UnavailablePreferenceError, check_kubelet_preferences
 from pinfold.reconcile.events import PodEvent
-from pinfold.reconcile.holding import ANNOTATION, SHARE
+from pinfold.reconcile.start_waits import ANNOTATION, SHARE
 from pinfold.support.parsing.fields import Field
 from pinfold.support.parsing.json_text import compact
 

@@ -41,7 +41,7 @@ from pinfold.parts.scheduler.rules.room import Verdict
 from pinfold.parts.scheduler.rules.shapes import Shape, decode_shape, needs_key
 from pinfold.pods.formats.node_pods import MIRROR
 from pinfold.pods.formats.pods import JSONObject
-from pinfold.reconcile.holding import may_choose_to_share
+from pinfold.reconcile.start_waits import may_choose_to_share
 from pinfold.support.parsing.fields import Field
 
 SCHEDULER_NAME = "pinfold"

@@ -23,9 +23,9 @@ from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.grants import hold_back, holds, reserve_memory
 from pinfold.policies.marks import has_wrong_size
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.policies.room import effective_reservations, free_for_new_pods
+from pinfold.policies.resize_reservations import effective_reservations, free_for_new_pods
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.devices import find_unpinned_cpus
+from pinfold.reconcile.devices.assigned import find_unpinned_cpus
 from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.tokens.device_choice import (
     DeviceInventory,

@@ -14,7 +14,7 @@ from pinfold.pods.formats.pods import JSONObject, decode_pod
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import Managers
 from pinfold.policies.topologymanager.options import TopologyScope
-from pinfold.reconcile.devices import asks_for_a_place, requested_device_resources, requested_tokens
+from pinfold.reconcile.devices.assigned import asks_for_a_place, requested_device_resources, requested_tokens
 from pinfold.support.parsing.fields import Field
 from pinfold.support.parsing.json_text import compact
 

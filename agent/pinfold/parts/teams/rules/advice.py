@@ -16,9 +16,10 @@ from pinfold.parts.teams.rules.membership import QueueGate, stays_in_queue
 from pinfold.parts.teams.rules.reclaim import NO_RECLAIM, preview_waits
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial, find_waiting_pods
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.reconcile.handler_errors import SuspendedHandler
 from pinfold.reconcile.handlers import HandlerError
-from pinfold.reconcile.observation import Refused
+from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import LocalWait, WaitPreview
 from pinfold.reconcile.queue_gate import (
     OVER_QUEUE,
@@ -30,8 +31,7 @@ from pinfold.reconcile.queue_gate import (
     grows,
     is_queued,
 )
-from pinfold.reconcile.steps import Handlers
-from pinfold.reconcile.suspension import SuspendedHandler
+from pinfold.reconcile.steps.reconciliation import Handlers
 
 _QUEUE_RULE = (
     "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
@@ -69,10 +69,10 @@ class HostQueuePreview:
             return SuspendedPreview(self.handler, error).check_new_pod(state, pod, has_room=has_room)
         names = {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
         if verdict.answer is Answer.REJECTED:
-            rejection = Refused(pod, OVER_QUEUE, verdict.message, verdict.hint)
+            rejection = RejectedPod(pod, OVER_QUEUE, verdict.message, verdict.hint)
             return QueueFinding(verdict, wait, names, rejection, _QUEUE_RULE)
         if wait.held_back and has_room:
-            return QueueFinding(verdict, wait, names, Refused(pod, ROOM_RESERVED, wait.held_back), _ORDER_RULE)
+            return QueueFinding(verdict, wait, names, RejectedPod(pod, ROOM_RESERVED, wait.held_back), _ORDER_RULE)
         return QueueFinding(verdict, wait, names)
 
 
@@ -118,7 +118,7 @@ def describe_wait(waiting: WaitingPods, queues: QueueInputs, name: str) -> Local
     return LocalWait(victims, "; ".join(filter(None, (rejection.message, rejection.hint))))
 
 
-def update_messages(waiting: WaitingPods, handler: QueueHandler, label: str) -> Mapping[str, Refused]:
+def update_messages(waiting: WaitingPods, handler: QueueHandler, label: str) -> Mapping[str, RejectedPod]:
     """Return the rejections, with current amounts in the messages of the pods in queues. The hints are not usable."""
     rejections = dict(waiting.rejected)
     run = waiting.start_run()
@@ -139,7 +139,7 @@ def update_messages(waiting: WaitingPods, handler: QueueHandler, label: str) -> 
 
 def find_pending_pods(
     state: State,
-    rejected: Mapping[str, Refused],
+    rejected: Mapping[str, RejectedPod],
     queue_label: str,
     rule: ResizeRule,
     *,

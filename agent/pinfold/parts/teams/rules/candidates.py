@@ -14,7 +14,7 @@ from pinfold.parts.queues.host.deficits import NodeHoldings, RoomNeeded, VictimC
 from pinfold.parts.teams.rules.eviction_phases import hash_inputs
 from pinfold.parts.teams.rules.trial import Trial
 from pinfold.policies.pods.host_workloads import is_host_workload
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
 if TYPE_CHECKING:  # an agent with a separate accountant does not load these rules
     from pinfold.parts.queues.host.gate import HostQueues

@@ -19,11 +19,11 @@ from pinfold.policies.grants import free_again
 from pinfold.policies.pods.charge import combine_sizes
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
-from pinfold.policies.pods.sources import admitted_by_kubelet
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.decide import ResizeResult
 from pinfold.policies.resize.state import answered, same_sizes
 from pinfold.reconcile.handlers import AdmissionHandler
-from pinfold.reconcile.observation import DecisionKind, Refused, WaitDetail
+from pinfold.reconcile.observation import DecisionKind, RejectedPod, WaitDetail
 from pinfold.reconcile.pin_changes import change_as_a_whole
 from pinfold.reconcile.queue_gate import (
     AWAITING_QUEUE,
@@ -34,7 +34,8 @@ from pinfold.reconcile.queue_gate import (
     charged_pod,
     is_queued,
 )
-from pinfold.reconcile.steps import Reconciliation, cancel_termination
+from pinfold.reconcile.steps.known_pods import cancel_termination
+from pinfold.reconcile.steps.reconciliation import Reconciliation
 
 
 @dataclass
@@ -50,9 +51,11 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
     def amend(self, desired: DesiredPod, record: PodRecord | None) -> DesiredPod | None:
         return None if self.queues.gate is None else with_priority(desired, record, self.queues.gate)
 
-    def check_replacement(self, state: State, pod: Pod) -> Refused | None:
+    def check_replacement(self, state: State, pod: Pod) -> RejectedPod | None:
         verdict = self._check(state, pod)
-        return Refused(pod, OVER_QUEUE, verdict.message, verdict.hint) if verdict.answer is Answer.REJECTED else None
+        return (
+            RejectedPod(pod, OVER_QUEUE, verdict.message, verdict.hint) if verdict.answer is Answer.REJECTED else None
+        )
 
     def list_stopping(self, state: State) -> list[str]:
         return [eviction.uid for eviction in self.queues.list_stopping(state)]
@@ -92,7 +95,7 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
             return True
         if is_reserved:
             message = "the pod would take the room that is being reclaimed for another pod"
-            run.refused[pod.namespaced_name] = Refused(pod, ROOM_RESERVED, message)
+            run.refused[pod.namespaced_name] = RejectedPod(pod, ROOM_RESERVED, message)
         elif verdict.is_unchecked:
             changed.say(DecisionKind.UNCHECKED, pod, message=verdict.message)
         return is_reserved
@@ -140,7 +143,7 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
                 self._lines.add(run.refused[name])
         yield from repeated
 
-    def renew(self, run: Reconciliation, rejection: Refused) -> Refused | None:
+    def renew(self, run: Reconciliation, rejection: RejectedPod) -> RejectedPod | None:
         pod = rejection.pod
         detail = rejection.detail
         if rejection.reason == OVER_QUEUE and (verdict := self._check(run.state, pod)).answer is Answer.REJECTED:
@@ -188,10 +191,10 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
                 rejection = replace(rejection, hint="; ".join(filter(None, (rejection.hint, preview.obstacle))))
             run.refused[name] = rejection
 
-    def is_provisional(self, state: State, rejection: Refused) -> bool:
+    def is_provisional(self, state: State, rejection: RejectedPod) -> bool:
         return rejection.reason == AWAITING_QUEUE or bool(self.list_stopping(state))
 
-    def repeat_check(self, state: State, rejection: Refused) -> Refused:
+    def repeat_check(self, state: State, rejection: RejectedPod) -> RejectedPod:
         """Return the rejection that a waiting pod would get from its queue now; the same one if it would get none."""
         verdict = self._check(state, rejection.pod)
         if rejection.reason == AWAITING_QUEUE or verdict.answer is not Answer.REJECTED:
@@ -209,7 +212,9 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
         labels = {**record.pod.labels, PREEMPTIBILITY_LABEL: Preemptibility.PREEMPTIBLE}
         return not is_in_same_queue(replace(record.pod, labels=labels), desired.pod, gate.label)
 
-    def _check_reservations(self, run: Reconciliation, record: PodRecord, result: AdmissionResult) -> Refused | None:
+    def _check_reservations(
+        self, run: Reconciliation, record: PodRecord, result: AdmissionResult
+    ) -> RejectedPod | None:
         """Return the rejection of a pod that fits, if it would take room that is kept for another waiting pod."""
         pod = record.pod
         lines = self._lines
@@ -218,13 +223,13 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
         after = replace(run.state, grants=result.grants, pods={**run.state.pods, pod.uid: record})
         if self._reclaimer is not None and self._takes_reclaimed_room(run, after):
             message = f"the pod would take the room that is being reclaimed for {self._reclaimer.namespaced_name}"
-            return Refused(pod, ROOM_RESERVED, message, detail=WaitDetail(is_from_handler=True))
+            return RejectedPod(pod, ROOM_RESERVED, message, detail=WaitDetail(is_from_handler=True))
         if lines is None or (reservation := lines.find_violated_reservation(run.state, pod, after)) is None:
             return None
         key = None if lines.takes_queue_room(run.state, pod) else reservation.key
         behind = (reservation.first.namespaced_name, reservation.queue)
         detail = WaitDetail(is_from_handler=True, behind=behind, reservation=key)
-        return Refused(pod, ROOM_RESERVED, reservation.message, reservation.advise(pod), detail=detail)
+        return RejectedPod(pod, ROOM_RESERVED, reservation.message, reservation.advise(pod), detail=detail)
 
     def _resize_takes_reclaimed_room(self, run: Reconciliation, record: PodRecord, result: ResizeResult) -> bool:
         if self._reclaimer is None:
@@ -251,9 +256,9 @@ def _reject_unless_allowed(run: Reconciliation, pod: Pod, verdict: QueueVerdict,
         return False
     detail = WaitDetail(awaits_queue=has_room, is_from_handler=True, pods=run.state.pods)
     if verdict.answer is Answer.PENDING:
-        run.reject(Refused(pod, AWAITING_QUEUE, verdict.message, verdict.hint, detail=detail), DecisionKind.WAITING)
+        run.reject(RejectedPod(pod, AWAITING_QUEUE, verdict.message, verdict.hint, detail=detail), DecisionKind.WAITING)
     else:
-        run.reject(Refused(pod, OVER_QUEUE, verdict.message, verdict.hint, detail=detail), DecisionKind.REFUSED)
+        run.reject(RejectedPod(pod, OVER_QUEUE, verdict.message, verdict.hint, detail=detail), DecisionKind.REFUSED)
     return True
 
 

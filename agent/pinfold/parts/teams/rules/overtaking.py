@@ -23,8 +23,8 @@ from pinfold.parts.teams.rules.membership import QueueGate
 from pinfold.parts.teams.rules.trial import Trial
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.policies.pods.sources import admitted_by_kubelet
-from pinfold.reconcile.observation import Admission, Refused
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.reconcile.observation import Admission, RejectedPod
 from pinfold.reconcile.queue_gate import ROOM_RESERVED, Answer, is_queued
 
 
@@ -82,15 +82,15 @@ class WaitingLines:
         self._trial = trial
         self._queues = queues
         self._waiting = waiting
-        self._unsorted: list[Refused] = []  # not in `_lines` yet; most passes need no line
-        self._lines: dict[str, list[Refused]] = {}
+        self._unsorted: list[RejectedPod] = []  # not in `_lines` yet; most passes need no line
+        self._lines: dict[str, list[RejectedPod]] = {}
         self._names: dict[Hashable, str] = {}
         # by queue and whether the later pod is preemptible, for the last state
         self._reservations: dict[tuple[str, bool], tuple[State, QueueReservation]] = {}
         self._emptied: dict[str, _EmptiedQueue] = {}  # by queue, for the last state
-        self.predecessors: dict[str, frozenset[Admission] | None] = {}  # by name: new values for `Refused`
+        self.predecessors: dict[str, frozenset[Admission] | None] = {}  # by name: new values for `RejectedPod`
 
-    def add(self, rejection: Refused) -> None:
+    def add(self, rejection: RejectedPod) -> None:
         """Append a pod that stays waiting to the line of its queue."""
         if rejection.claims_room and is_queued(rejection.pod, self._queues.label):
             self._unsorted.append(rejection)
@@ -175,7 +175,7 @@ class WaitingLines:
             reservation.too_large.append((pod, requests))
         return is_too_large
 
-    def _build_reservation(self, state: State, queue: str, first: Refused) -> QueueReservation | None:
+    def _build_reservation(self, state: State, queue: str, first: RejectedPod) -> QueueReservation | None:
         """Return the room that a waiting pod keeps; None if it could not start without the queue's running pods either."""
         trial = self._trial
         name = first.pod.namespaced_name
@@ -235,4 +235,4 @@ def line_up(
     for pod in queues.order(trial.node, state, waiting):
         yield pod, lines
         known = trial.rejected.get(pod.namespaced_name)
-        lines.add(Refused(pod, "", "") if known is None else known)
+        lines.add(RejectedPod(pod, "", "") if known is None else known)

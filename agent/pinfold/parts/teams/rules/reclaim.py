@@ -24,7 +24,8 @@ from pinfold.parts.teams.rules.overtaking import WaitingLines, line_up
 from pinfold.parts.teams.rules.trial import QueueInputs, Trial
 from pinfold.reconcile.preview import WaitPreview
 from pinfold.reconcile.queue_gate import Answer, Victim, is_queued
-from pinfold.reconcile.steps import Reconciliation, try_admit
+from pinfold.reconcile.steps.admissions import try_admit
+from pinfold.reconcile.steps.reconciliation import Reconciliation
 
 NO_RECLAIM = "nothing is evicted for the pod"
 
@@ -32,7 +33,7 @@ NO_RECLAIM = "nothing is evicted for the pod"
 def decide_evictions(trial: Trial, state: State, waiting: Sequence[Pod]) -> tuple[Eviction, ...]:
     """Return the victims for the first waiting pod, in queue order, for which a reclaim is allowed and makes room.
 
-    waiting: the pods that claim room (`Refused.claims_room`).
+    waiting: the pods that claim room (`RejectedPod.claims_room`).
     """
     queues = trial.queues.reclaim
     if queues is None or not waiting or trial.seen.paused or trial.queues.list_stopping(state):

@@ -21,9 +21,8 @@ from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.policies.pods.priority_classes import PriorityClasses, describe_ignored_priority
-from pinfold.policies.pods.sources import admitted_by_kubelet
-from pinfold.reconcile.desired import goes_on
-from pinfold.reconcile.observation import HANDLER_FAILED, Refused
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.reconcile.observation import HANDLER_FAILED, RejectedPod
 from pinfold.reconcile.queue_gate import (
     FAIL_OPEN_HINT,
     ROOM_RESERVED,
@@ -34,6 +33,7 @@ from pinfold.reconcile.queue_gate import (
     grows,
     is_queued,
 )
+from pinfold.reconcile.wanted_pods import goes_on
 
 _MAX_NAMED = 5  # pods that one message names; `Problem.pods` has all
 _STANDS = "its queue has rejected it before, and that stands until a valid queue allows it"
@@ -70,7 +70,11 @@ class StandingRejections:
 
 
 def check_waiting_pods(
-    gate: QueueGate, state: State, manifests: Iterable[DesiredPod], rejected: Mapping[str, Refused], rule: ResizeRule
+    gate: QueueGate,
+    state: State,
+    manifests: Iterable[DesiredPod],
+    rejected: Mapping[str, RejectedPod],
+    rule: ResizeRule,
 ) -> dict[str, QueueVerdict]:
     """Return the verdict on each manifest that asks its queue for more than it has, by "namespace/name"."""
     records = {record.pod.namespaced_name: record for record in state.pods.values()}

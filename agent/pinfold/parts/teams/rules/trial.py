@@ -15,8 +15,8 @@ from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.grants import remove_all
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
-from pinfold.reconcile.observation import Observation, Refused
-from pinfold.reconcile.steps import Reconciliation
+from pinfold.reconcile.observation import Observation, RejectedPod
+from pinfold.reconcile.steps.reconciliation import Reconciliation
 
 if TYPE_CHECKING:  # an agent with a separate accountant does not load these rules
     from pinfold.parts.queues.host.gate import HostQueues
@@ -44,7 +44,7 @@ class Trial:
     node: NodeCapacity
     seen: Observation
     queues: QueueInputs
-    rejected: Mapping[str, Refused] = field(default_factory=dict)  # by the last reconciliation, in queue order
+    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # by the last reconciliation, in queue order
     amounts: PodAmounts = field(default_factory=PodAmounts)
 
     @classmethod
@@ -75,6 +75,6 @@ class Trial:
         return verdict.allowed and not verdict.is_unchecked
 
 
-def find_waiting_pods(state: State, rejected: Mapping[str, Refused]) -> list[Pod]:
+def find_waiting_pods(state: State, rejected: Mapping[str, RejectedPod]) -> list[Pod]:
     """Return the rejected pods that could be admitted if there were room."""
     return [wait.pod for wait in rejected.values() if wait.pod.uid not in state.pods and wait.claims_room]

@@ -28,15 +28,15 @@ from pinfold.parts.queues.simulator.node_fit import NodeFacts, NodeNeeds, why_no
 from pinfold.parts.queues.values import ClusterNode
 from pinfold.pods.lint.device_preferences import advise_on_rejection
 from pinfold.policies.admission.pod import admit_pod
-from pinfold.policies.admission.referral import name_devices
+from pinfold.policies.admission.rejection_hints import name_devices
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import why_nothing_is_pinned
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
-from pinfold.reconcile.devices import asks_for_a_place
-from pinfold.reconcile.holding import describe_ignored_choice
+from pinfold.reconcile.devices.assigned import asks_for_a_place
+from pinfold.reconcile.start_waits import describe_ignored_choice
 from pinfold.reconcile.tokens.device_choice import Prediction, predict_admission
 from pinfold.tools.kubectl.rules.workloads import Workload
 

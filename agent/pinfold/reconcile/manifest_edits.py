@@ -1,0 +1,106 @@
+"""Validates manifest edits that would replace a running pod, so that a mistake in an edit never terminates the pod."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from operator import methodcaller
+
+from pinfold.model.problems import Problem, ProblemKind
+from pinfold.model.state import PodPhase, PodRecord, State
+from pinfold.model.text.verdicts import format_cause
+from pinfold.pods.desired import DesiredPod
+from pinfold.pods.lint.resources import LintSeverity
+from pinfold.policies.admission.pod import admit_pod
+from pinfold.policies.admission.rejection_hints import with_referral
+from pinfold.policies.grants import holds, remove
+from pinfold.policies.managers import Managers
+from pinfold.policies.node_fit import NodeCapacity
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.reconcile.beside_kubelet import paused
+from pinfold.reconcile.handlers import ask
+from pinfold.reconcile.steps.reconciliation import Handlers
+from pinfold.reconcile.wanted_pods import goes_on
+
+_MAX_PIDS = 20  # in one message
+
+
+def keep_running(
+    managers: Managers,
+    node: NodeCapacity,
+    state: State,
+    wanted: Iterable[DesiredPod],
+    *,
+    is_paused: bool = False,
+    handlers: Handlers = (),
+) -> tuple[list[DesiredPod], tuple[Problem, ...]]:
+    """Return the desired pods, keeping the running version of any pod whose edited manifest would be rejected.
+
+    The second result has one message per rejected edit. Rejected edits are checked again whenever the state changes.
+    Raises HandlerError.
+    """
+    if not wanted:
+        return [], ()
+    running = {record.pod.namespaced_name: record for record in state.pods.values()}
+    kept: list[DesiredPod] = []
+    rejected: list[Problem] = []
+    for desired in wanted:
+        name = desired.pod.namespaced_name
+        record = running.get(name)
+        desired = ask(handlers, methodcaller("amend", desired, record)) or desired
+        if (
+            record is None
+            or admitted_by_kubelet(desired.source)
+            or record.source != desired.source
+            or record.phase is PodPhase.TERMINATING
+            or goes_on(record, desired)
+        ):
+            kept.append(desired)
+            continue
+        if mistakes := describe_misspelled_fields(desired):
+            kept.append(_revert_to_running_pod(desired, record))
+            rejected.append(describe_rejected_edit(name, mistakes))
+            continue
+        uid = record.pod.uid
+        others = {other: held for other, held in state.pods.items() if other != uid}
+        without = replace(state, pods=others, grants=remove(managers, state.grants, uid))
+        pod = replace(desired.pod, uid=uid)
+        result = admit_pod(managers, node, without, pod)
+        if not result.admitted:
+            result = with_referral(result, "FILE")
+        elif is_paused and holds(result.grants, uid):
+            result = paused(result)
+        rejection = ask(handlers, methodcaller("check_replacement", state, pod)) if result.admitted else result
+        if rejection is None:
+            kept.append(desired)
+            continue
+        kept.append(_revert_to_running_pod(desired, record))
+        rejected.append(describe_rejected_edit(name, rejection.message, rejection.hint))
+    return kept, tuple(rejected)
+
+
+def describe_misspelled_fields(edited_pod: DesiredPod) -> str:
+    """Describe the misspelled fields that prevent a manifest from replacing a running pod; "" if there are none."""
+    return "; ".join(
+        f"{each.path}: {each.advice}" for each in edited_pod.findings if each.severity is LintSeverity.ERROR
+    )
+
+
+def _revert_to_running_pod(edited_pod: DesiredPod, record: PodRecord) -> DesiredPod:
+    return replace(edited_pod, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
+
+
+def describe_rejected_edit(pod_name: str, reason: str, hint: str = "") -> Problem:
+    """Return the problem of a running pod that does not follow its manifest."""
+    message = f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {format_cause(reason)}"
+    return Problem(message, ProblemKind.MANIFESTS, [pod_name], remedy=hint or "correct or restore the manifest")
+
+
+def describe_termination(pod_name: str, pids: Sequence[int], *, is_recreated: bool) -> Problem:
+    """Return the problem of a manifest pod that stays terminating, because nothing stops its processes."""
+    cause = "its edited manifest recreates it" if is_recreated else "its manifest was removed"
+    command = f"kill {' '.join(map(str, pids[:_MAX_PIDS]))}"
+    more = f" ({len(pids) - _MAX_PIDS} more are not listed)" if pids[_MAX_PIDS:] else ""
+    message = f"pod {pod_name} waits for its processes to exit, because {cause}"
+    remedy = f"stop them with `{command}`{more}, or restore the manifest to keep the pod"
+    return Problem(message, ProblemKind.MANIFESTS, [pod_name], remedy=remedy)

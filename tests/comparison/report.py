@@ -57,7 +57,7 @@ def extract_decider(name: str, directory: Path) -> Path:
 def start_decider(tree):
     """Yield a function like `decider.answer`, which uses the source and the decider in this directory."""
     command, environment = [sys.executable, tree / DECIDER], {**os.environ, "PYTHONPATH": str(find_import_root(tree))}
-    needs_schema_3 = not any("\nclass PodFacts:" in path.read_text() for path in tree.rglob("pod.py"))
+    needs_schema_3 = not any("\nclass AgentFacts:" in path.read_text() for path in tree.rglob("pod.py"))
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
 
         def decide(question):

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from pinfold.checkpoints.formats import state as state_file
-from pinfold.model.pod import CPU_PREFERENCES, NO_FACTS, PodFacts
+from pinfold.model.pod import CPU_PREFERENCES, NO_FACTS, AgentFacts
 from pinfold.pods.formats.pods import decode_pod, encode_pod
 from pinfold.pods.formats.stored_pods import decode_logged_pod, decode_stored_pod, encode_stored_pod
 from pinfold.policies.pods.cpu_preferences import granted_preferences, requested_preferences
@@ -17,7 +17,7 @@ from tests.compatibility.stored import FACT_ANNOTATIONS, FIXTURES, assert_nothin
 
 STORED = FIXTURES / "stored-0.9.0/facts"
 NO_DEVICE = "there is no network interface, block device or PCI device with this name"
-NEAR = PodFacts("one-thread-per-core,near=eth1,numa-node=1", device_numa_node=1)
+NEAR = AgentFacts("one-thread-per-core,near=eth1,numa-node=1", device_numa_node=1)
 
 
 def read_state(directory):
@@ -28,9 +28,9 @@ def read_state(directory):
     ("directory", "uid", "facts", "annotations"),
     [
         ("host", "near", NEAR, {CPU_PREFERENCES}),
-        ("host", "lost", PodFacts("near=eth0,numa-node=0", device_numa_error=NO_DEVICE), {CPU_PREFERENCES}),
+        ("host", "lost", AgentFacts("near=eth0,numa-node=0", device_numa_error=NO_DEVICE), {CPU_PREFERENCES}),
         ("host", "own", NO_FACTS, {"pinfold.dev/claimed-cpu", "pinfold.dev/device-numa-node"}),
-        ("kubernetes", "claimed", PodFacts(has_claimed_cpu=True), set()),
+        ("kubernetes", "claimed", AgentFacts(has_claimed_cpu=True), set()),
         ("kubernetes", "own", NO_FACTS, {"pinfold.dev/device-numa-node"}),
     ],
 )
@@ -58,10 +58,10 @@ def test_state_survives_the_current_schema_and_the_conversion_for_the_comparison
 def test_decision_log_has_the_node_of_a_device_or_the_error():
     record = json.loads((STORED / "decisions.jsonl").read_text().splitlines()[1])
     assert {op["pod"]["metadata"]["name"]: decode_logged_pod(op["pod"]).facts for op in record["input"]["ops"]} == {
-        "near": PodFacts(device_numa_node=1),
-        "lost": PodFacts(device_numa_node=0),
-        "own": PodFacts("one-thread-per-core"),  # 0.9.0 logged the user's text, which an admission does not read
-        "rejected": PodFacts(device_numa_error="it is a virtual device without hardware"),
+        "near": AgentFacts(device_numa_node=1),
+        "lost": AgentFacts(device_numa_node=0),
+        "own": AgentFacts("one-thread-per-core"),  # 0.9.0 logged the user's text, which an admission does not read
+        "rejected": AgentFacts(device_numa_error="it is a virtual device without hardware"),
     }
 
 
@@ -69,7 +69,7 @@ def test_error_in_place_of_the_node_is_read_as_the_error():
     """0.4.0 had no annotation for the error."""
     annotations = {CPU_PREFERENCES: "near=eth9", "pinfold.dev/device-numa-node": NO_DEVICE}
     pod = decode_logged_pod({"metadata": {"name": "a", "annotations": annotations}})
-    assert pod.facts == PodFacts(device_numa_error=NO_DEVICE)
+    assert pod.facts == AgentFacts(device_numa_error=NO_DEVICE)
 
 
 def test_user_cannot_set_a_fact():

@@ -175,7 +175,7 @@ class Toleration:
 
 
 @dataclass(frozen=True, slots=True)
-class PodFacts:
+class AgentFacts:
     """What the agent has decided or found out about a pod. No manifest and no annotation can set these fields."""
 
     granted_preferences: str = ""  # the CPU preferences with which it got its exclusive CPUs, as a comma-separated list
@@ -184,7 +184,7 @@ class PodFacts:
     has_claimed_cpu: bool = False  # the kubelet adds CPU time from resource claims to the limits in its spec (KEP-5517)
 
 
-NO_FACTS = PodFacts()
+NO_FACTS = AgentFacts()
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +218,7 @@ class Pod:
     tolerations: tuple[Toleration, ...] = ()
     unchecked_constraints: tuple[str, ...] = ()  # values of `pinfold.model.queue.Constraint`
     claims: tuple[PodClaim, ...] = ()
-    facts: PodFacts = NO_FACTS
+    facts: AgentFacts = NO_FACTS
 
     @property
     def claimed_gpus(self) -> int:

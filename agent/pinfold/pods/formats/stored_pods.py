@@ -1,4 +1,4 @@
-"""A pod as pinfold stores it: a core/v1 Pod with the additional field `facts`, which holds `PodFacts`.
+"""A pod as pinfold stores it: a core/v1 Pod with the additional field `facts`, which holds `AgentFacts`.
 
 Only these decoders read that field. A manifest or an API object goes through `decode_pod`, and so cannot set a fact.
 """
@@ -9,12 +9,12 @@ import re
 from copy import deepcopy
 from dataclasses import asdict, fields, replace
 
-from pinfold.model.pod import NO_FACTS, Pod, PodFacts
+from pinfold.model.pod import NO_FACTS, AgentFacts, Pod
 from pinfold.pods.formats.pods import JSONObject, decode_pod, encode_pod
 from pinfold.policies.pods.cpu_preferences import valid_preferences
 from pinfold.support.parsing.fields import Field
 
-_FACTS = frozenset(field.name for field in fields(PodFacts))
+_FACTS = frozenset(field.name for field in fields(AgentFacts))
 
 
 def encode_stored_pod(pod: Pod) -> dict[str, object]:
@@ -22,7 +22,7 @@ def encode_stored_pod(pod: Pod) -> dict[str, object]:
     return encode_pod(pod) | encode_facts(pod.facts)
 
 
-def encode_facts(facts: PodFacts) -> dict[str, object]:
+def encode_facts(facts: AgentFacts) -> dict[str, object]:
     """Return the field `facts` with those facts that are set; an empty result if none is."""
     if facts == NO_FACTS:
         return {}
@@ -36,7 +36,7 @@ def decode_stored_pod(obj: JSONObject) -> Pod:
         return pod
     facts.only(_FACTS)
     node = facts.get("device_numa_node")
-    decoded = PodFacts(
+    decoded = AgentFacts(
         granted_preferences=facts.get("granted_preferences").text(),
         device_numa_node=node.count() if node.present else None,
         device_numa_error=facts.get("device_numa_error").text(),
@@ -64,7 +64,7 @@ def migrate_facts(obj: JSONObject, *, is_from_kubelet: bool) -> None:
     pod, annotations = decode_pod(obj), Field(obj).get("metadata").get("annotations").value
     if not isinstance(obj, dict) or not isinstance(annotations, dict):
         return
-    facts = PodFacts(granted_preferences=annotations.pop("pinfold.dev/granted-cpu-preferences", None) or "")
+    facts = AgentFacts(granted_preferences=annotations.pop("pinfold.dev/granted-cpu-preferences", None) or "")
     if valid_preferences(pod).device:
         node = annotations.pop("pinfold.dev/device-numa-node", None) or ""
         error = annotations.pop("pinfold.dev/device-numa-node-error", None) or ""

@@ -15,8 +15,8 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import (
     CPU_PREFERENCES,
     HIDE_HYPERTHREADS,
+    AgentFacts,
     Pod,
-    PodFacts,
 )
 from pinfold.model.state import Grants, PodRecord, Resize
 from pinfold.policies.go_text import parse_bool
@@ -189,7 +189,7 @@ def with_requests_of(pod: Pod, other: Pod) -> Pod:
     return _with_facts(pod, replace(other.facts, granted_preferences=pod.facts.granted_preferences))
 
 
-def _with_facts(pod: Pod, facts: PodFacts) -> Pod:
+def _with_facts(pod: Pod, facts: AgentFacts) -> Pod:
     return pod if facts == pod.facts else replace(pod, facts=facts)
 
 

@@ -19,10 +19,10 @@ from pinfold.model.pod import (
     CPU_PREFERENCES,
     PREDICTED_PLACEMENT,
     PREFER_ISOLATED,
+    AgentFacts,
     Container,
     ContainerStatus,
     Pod,
-    PodFacts,
 )
 from pinfold.model.state import FirstGrant, Grants, PodRecord, State
 from pinfold.occupancy.formats.report import zone_name
@@ -161,8 +161,8 @@ class Redaction:
         text = self._redact_preferences(replace(wanted, numa_node=None) if wanted.device else wanted)
         return {CPU_PREFERENCES: text} if text else {}
 
-    def _redact_facts(self, pod: Pod) -> PodFacts:
-        return PodFacts(self._redact_preferences(granted_preferences(pod)), pod.facts.device_numa_node)
+    def _redact_facts(self, pod: Pod) -> AgentFacts:
+        return AgentFacts(self._redact_preferences(granted_preferences(pod)), pod.facts.device_numa_node)
 
     def _redact_preferences(self, preferences: CPUPreferences) -> str:
         names = frozenset(name and self.name(name, "c") for name in preferences.one_thread)

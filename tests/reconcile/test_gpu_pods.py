@@ -25,7 +25,7 @@ from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.devices import assigned as device_marks
 from pinfold.reconcile.devices.assigned import find_unpinned_cpus
 from pinfold.reconcile.observation import Observation
-from pinfold.reconcile.steps import reconciliation
+from pinfold.reconcile.steps import lost_allocations, reconciliation, resizes
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.harness.states import EPOCH
@@ -316,7 +316,11 @@ def test_pods_that_wait_for_new_allocations_share_one_search_for_unpinned_pods()
         mark = PodProblem("HardwareGone", "its CPUs are gone")
         pods = {uid: replace(record, degraded=mark) for uid, record in server.state.pods.items()}
         server.node.plan = replace(server.node.plan, state=replace(server.state, pods=pods))
-        with patch.object(reconciliation, "find_unpinned_cpus", wraps=find_unpinned_cpus) as search:
+        with (
+            patch.object(lost_allocations, "find_unpinned_cpus", wraps=find_unpinned_cpus) as search,
+            patch.object(reconciliation, "find_unpinned_cpus", search),
+            patch.object(resizes, "find_unpinned_cpus", search),
+        ):
             server.node.reconcile(server.devices, *server.pods.values())
         return search.call_count
 

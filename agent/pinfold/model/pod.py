@@ -216,7 +216,7 @@ class Pod:
     # Set only by `pinfold.parts.queues.formats.queue_pods`. A node must match all requirements of at least one affinity term.
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()
-    unchecked_constraints: tuple[str, ...] = ()  # values of `pinfold.model.queue.Constraint`
+    unchecked_constraints: tuple[str, ...] = ()  # values of `pinfold.parts.queues.values.UncheckedConstraint`
     claims: tuple[PodClaim, ...] = ()
     facts: AgentFacts = NO_FACTS
 

@@ -1,4 +1,4 @@
-"""The keys of the node's status, as `pinfold status -o json` prints it. `results/status.py` builds it.
+"""The keys of the node's status, as `pinfold status -o json` prints it. status/formats/status_json.py builds it.
 
 Each key's annotation has its description, from which docs/reference/schemas.md is generated.
 """

@@ -1,30 +1,38 @@
-"""Pure decision logic over the values of `pinfold.model`, with no I/O, clock or global state.
+"""Decides which CPUs and memory one pod gets, as the kubelet's CPU, Memory and Topology Managers do.
 
-Each package imports only those above it. `tests/test_arrows.py` states the layers, including those of the modules.
+Every function is pure: it takes the allocations and a pod, and returns new ones. reconcile/ applies these decisions to all
+pods of the node.
+
+Start in admission/pod.py, which runs the checks for a new pod in their order. managers.py builds the three managers from
+the configuration.
 
 | package | decides |
 | --- | --- |
-| pods | a pod's requests, its QoS class, and whether the API server would reject it |
-| host_units | which host services confine themselves to CPUs, and which stop with an evicted one |
-| topologymanager, cpumanager, memorymanager | which CPUs and memory are allocated, on which NUMA nodes |
-| allocation | what the three managers together allocate to one pod |
-| resize | the in-place resize of a running pod |
-| admission | whether one pod is admitted or rejected, and why |
-| repair | how to repair a state that does not match the machine |
-| cgroups | the desired settings of every cgroup |
-| reconcile | the next state of all pods |
-| dry_run | what the node would decide for a pod, and why a pod waits |
+| pods/ | what a pod's spec means: its requests, its QoS class and its CPU preferences |
+| topologymanager/ | on which NUMA nodes a container is aligned |
+| cpumanager/ | which CPUs it gets there |
+| memorymanager/ | which NUMA nodes provide its memory |
+| allocation/ | what the three managers together allocate to one pod |
+| admission/ | whether a new pod is admitted or rejected, and why |
+| resize/ | whether and how a running pod is resized in place |
+| host_units/ | how allocations avoid the CPUs to which host services are confined |
 
-managers.py starts the three managers from the configuration, and discovery.py builds their model of the machine.
-eligibility.py finds the containers that get exclusive resources, and node_fit.py checks a pod against the node's allocatable
-resources. preferences.py restricts a decision to the CPUs that a pod accepts. pod_sources.py says what each source knows.
-refusal.py has the exception for a rejection, which callers receive as a result.
-peak.py says what a pod must hold.
-differences.py compares an allocation with the pod's size and the policy, and marks.py derives the pod's mark from that.
-shortage.py says what a marked pod lacks.
-grants.py releases a pod's allocation, room.py reserves what waiting resizes need, and available.py computes what one
-more pod could be allocated.
-avoidance.py keeps new allocations off the CPUs of confined host units, and host_isolation.py keeps the host off exclusive
-CPUs. interference_causes.py identifies what still disturbs them.
-occupancy.py and podresources.py report the current allocations. startup_taint.py decides when a new node may get pods.
+| to change | edit |
+| --- | --- |
+| which containers get exclusive CPUs and pinned memory | eligibility.py, pods/qos.py |
+| the order in which free CPUs are taken | cpumanager/assignment.py |
+| the NUMA nodes of a resized pod, or of a pod with devices | cpumanager/node_choice.py |
+| which alignment a topology policy admits | topologymanager/merge.py |
+| which CPUs a CPU preference accepts | accepted_cpus.py; the syntax is in pods/cpu_preferences.py |
+| whether a pod fits the node's allocatable resources | node_fit.py |
+| the reason and the message of a rejection | rejection.py |
+| whether a resize is accepted, Deferred or Infeasible | resize/decide.py |
+| what a waiting resize keeps from new pods | resize_reservations.py |
+| what a pod with init containers must hold | peak.py |
+| when a pod is degraded | differences.py finds the cause, and marks.py derives the mark |
+| what is free for one more pod | available.py |
+| what a release returns, and what a restart keeps | grants.py |
+
+checkpoints/repair/ has the rules for a state that no longer matches the machine, enforcement/rules/ turns an allocation into
+cgroup settings, and explain/ advises a rejected pod. `python -m tests.comparison` compares placements with the last release.
 """

@@ -1,18 +1,17 @@
 """Reconciliation: computes the next state of all pods from the desired and the observed state.
 
 Start in decide.py: `decide` takes the state, an `Observation` (observation.py) and the previously rejected pods, and
-runs these steps (steps.py) in order:
+runs the functions of steps/ in this order:
 
 1. `follow_known`: admitted pods. Their source may have resized them, terminated them, or stopped listing them.
 2. `release_unknown`: allocations of pods that have no record.
-3. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (../repair/replacement.py).
-4. `try_resizes`: pending resizes, in the kubelet's order (../resize).
+3. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (checkpoints/repair/replacement.py).
+4. `try_resizes`: pending resizes, in the kubelet's order (policies/resize/).
 5. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
-6. `admit_new`: desired pods that are not admitted yet (../admission).
+6. `admit_new`: desired pods that are not admitted yet (policies/admission/).
 
 Pins (pin_changes.py) and host queues (`pinfold.parts.teams.rules`) take part through the hooks in handlers.py. If a
-hook fails, only
-the pods of that handler wait (suspension.py).
+hook fails, only the pods of that handler wait (handler_errors.py).
 
 Resources that one step releases are available to the next, so running pods take precedence over unplaced pods, and
 those over new pods.
@@ -40,10 +39,17 @@ Pod a terminates, and the list has b and c:
 
     b/app=3-6 c/app=1-2,7 shared=0         released a, placed c
 
-Other files: desired.py decides which pods continue, completeness.py when a list proves that a pod is gone, steady.py
-which pods can be skipped, devices.py which wait for their devices, holding.py which containers wait for CPUs, and
-eviction.py whose eviction timers run. preferences.py tracks the CPU preferences that a pod was granted.
-events.py and resize_events.py define the messages of Kubernetes Events. adoption.py adopts the pods that run without a
-state, and late_starts.py tracks the containers that started unpinned. claimed_devices.py finds the devices of resource
-claims, and claim_admission.py admits a pod beside them. tokens/ guides the kubelet's choice of devices.
+| to change | edit |
+| --- | --- |
+| when a pod that is no longer listed is released | steps/known_pods.py, wanted_pods.py, completeness.py |
+| when a rejected or unplaced pod is tried again | steps/admissions.py |
+| what happens to a kubelet's pod that does not fit | beside_kubelet.py |
+| whether a container waits for its CPUs before it starts | start_waits.py |
+| how long a pod waits for its devices, and when it is misaligned with them | devices/ |
+| the CPU tokens that guide the kubelet's choice of devices | tokens/ |
+| which edits of a manifest are rejected | manifest_edits.py; for a pin, pin_changes.py |
+| whose eviction timer runs | eviction_timers.py; explain/ decides on the eviction |
+| which running pods are adopted without a state | adoption.py |
+| the text of a Kubernetes Event | events.py, resize_events.py |
+| what `pinfold replay` gets to know about a decision | decision_log/ |
 """

@@ -1,3 +1,4 @@
-"""Stored files: the checkpoints of pinfold (state.py) and of the kubelet (kubelet_files/), the decision log
-(decision_record.py), evictions (evictions.py), and their redaction for a support bundle (redaction.py).
+"""Encodes and decodes the stored files: pinfold's state (state.py), the evictions (evictions.py), and the kubelet's (kubelet/).
+
+An older format is converted once, where it is read, so that no other code knows of it.
 """

@@ -1,9 +1,5 @@
-"""Decodes pods, and the objects that create them.
+"""Decodes and encodes pods.
 
-| subject | files |
-| --- | --- |
-| a pod | pods.py, resource_lists.py, pod_fields.py, manifest_lint.py, pod_names.py, ignored_keys.py, resource_claims.py |
-| pods, by origin | manifests.py, pod_templates.py, node_pods.py, pod_messages.py |
-| the replicas of a workload | replicas.py |
-| pods of custom resources | operator_pods.py, embedded_pods.py, workload_kinds.py |
+Start in pods.py, which converts a core/v1 Pod. manifests.py adds what is particular to a manifest, node_pods.py to a pod of a
+kubelet or an API server, and stored_pods.py to a pod in pinfold's own files. workloads/ finds the pods that other objects create.
 """

@@ -1,1 +1,6 @@
-"""Pod sources: a manifest directory, the kubelet, the API server and the kubelet's Pods API."""
+"""The pod sources: a manifest directory (manifests.py), the kubelet (kubelet.py), the API server (apiserver.py), and the
+kubelet's Pods API (pods_api.py).
+
+Start in source.py, the thread that the remote sources share. An unreachable source keeps its last list, so an outage
+terminates no pod. policies/pods/source_kinds.py says what each source knows.
+"""

@@ -6,7 +6,7 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 | --- | --- | --- |
 | would the API server accept the resources | `InvalidPod` | ../pods/validation.py |
 | which containers get exclusive CPUs and memory | - | ../eligibility.py |
-| can the node meet the pod's CPU preferences | `InvalidCPUPreference`, `CPUPreferenceUnavailable` | ../preferences.py |
+| can the node meet the pod's CPU preferences | `InvalidCPUPreference`, `CPUPreferenceUnavailable` | ../accepted_cpus.py |
 | is there an acceptable set of NUMA nodes | `TopologyAffinityError` | ../topologymanager |
 | pod-level resources: are CPUs left for the pod shared pool | `EmptyPodSharedPoolError` | ../allocation/pod_level.py |
 | `full-pcpus-only`: can the CPUs be whole cores | `SMTAlignmentError` | ../cpumanager |
@@ -36,9 +36,6 @@ With 2 CPUs in `.spec.resources`, `app` takes both, none is left for `log`, and 
 
     EmptyPodSharedPoolError: pod rejected, sum of exclusive container cpu requests equals pod budget
 
-Other files: placements.py derives each container's CPUs and memory nodes from the result, explain.py collects the
-numbers behind a decision, advice.py suggests how to get a rejected pod admitted, sharing.py explains why a container has
-no exclusive CPUs, and lint.py and metadata_lint.py find mistakes in a pod manifest without a machine.
-device_preferences.py has the advice for pods with both devices and CPU preferences. referral.py has the hints of the
-reconcile loop, which searches for no advice. own_memory.py finds a container whose memory is in the way of its own pod.
+rejection_hints.py has the hints with which the agent logs a rejection. explain/ searches for what would fit.
+pods/lint/ finds mistakes in a manifest without a machine.
 """

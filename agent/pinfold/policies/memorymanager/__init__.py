@@ -21,7 +21,7 @@ enforces only the nodes (`cpuset.mems`), not the bytes.
 | the containers that may use all nodes, because their limits do not fit | overflow.py |
 | their pods' marks | widened.py |
 | whether a running pod can be confined now | confinement.py |
-| allocated memory that a node cannot really provide | shortage.py |
+| allocated memory that a node cannot really provide | missing_memory.py |
 
 Rules and their sources (kubelet cm/memorymanager/policy_static.go, KEP-1769):
 

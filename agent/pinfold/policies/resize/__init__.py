@@ -1,10 +1,15 @@
 """In-place resize of one pod.
 
-decide.py decides whether a resize is allocated, Deferred or Infeasible. pinned.py resizes exclusive CPUs and pinned
-memory, and granted.py applies the resizes that a kubelet has accepted. pod_level.py resizes pod-level allocations, and
-init_containers.py resizes init containers. anchors.py finds what draws the CPUs to some NUMA nodes. shortfall.py computes the
-missing resources, and state.py tracks the resize in the pod's record.
-`pinfold.policies.resize_reservations` keeps new pods from taking what a
-waiting resize needs, if feasibility.py finds that the resize can ever complete. splits.py finds what a resize has split
-across NUMA nodes.
+Start in decide.py, which decides whether a resize is accepted, Deferred or Infeasible. state.py tracks it in the pod's record.
+
+| to change | edit |
+| --- | --- |
+| how exclusive CPUs and pinned memory grow or shrink | pinned.py |
+| the same for a pod-level allocation, or for an init container | pod_level.py, init_containers.py |
+| what draws the new CPUs to some NUMA nodes | anchors.py |
+| what happens to a size that a kubelet has already granted | granted.py |
+| the amount that a waiting resize lacks | shortfall.py |
+| what a waiting resize keeps from new pods | ../resize_reservations.py, if feasibility.py finds that it can ever complete |
+| when a resize counts as having split a pod across NUMA nodes | splits.py |
+| the order in which waiting resizes are tried | decide.py; reconcile/steps/resizes.py tries them |
 """

@@ -52,7 +52,7 @@ machines with more than 8 nodes; with 34 nodes there would be 17 billion hints f
 if nodes 0 and 1 have enough, so do 0, 1 and 2. So `CapacityHints` (hints.py) describes all hints of a resource, its
 *family*, by a rule: every set within `nodes` that has enough in total. The merge never lists them (search.py):
 
-* Up to 8 nodes, the family becomes a table with one byte for each set (tables.py), and whole tables are combined.
+* Up to 8 nodes, the family becomes a table with one byte for each set (hint_tables.py), and whole tables are combined.
 * On larger machines, the search determines which nodes can be excluded (packing.py). A node is missing from an intersection
   if one of the sets excludes it, and each family can exclude up to its surplus, its *slack*. So the nodes that are not in the
   result are bin-packed into the slacks. The work is bounded; a result that is not proven optimal has `exact` set to False.

@@ -1,6 +1,6 @@
 """Searches for the best NUMA node mask common to several resources' hints, and the narrowest mask of one resource.
 
-Machines of up to TABLE_NODES nodes are searched with tables (tables.py), and larger ones by bin packing (packing.py).
+Machines of up to TABLE_NODES nodes are searched with tables (hint_tables.py), and larger ones by bin packing (packing.py).
 Bin packing has a step limit, and `SearchResult.exact` reports whether its result is known to be optimal. An inexact
 search is repeated with tables if the machine has at most MOST_TABLE_NODES nodes.
 `pinfold.policies.topologymanager.distances.fittest` defines which mask is best. Parameters named `offers` contain one

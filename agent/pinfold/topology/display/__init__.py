@@ -1,0 +1,1 @@
+"""The output of `pinfold topology`: a text tree (text.py), an SVG diagram (svg.py) and JSON (encoding.py)."""

@@ -1,1 +1,4 @@
-"""Reads the machine's topology and activity from sysfs and procfs under any root directory."""
+"""Reads the machine's topology from sysfs under any root directory.
+
+Start in reader.py, which combines the other readers. files.py records a warning for each invalid file.
+"""

@@ -8,10 +8,13 @@ from dataclasses import replace
 import pytest
 
 from pinfold.checkpoints.formats import state as state_file
+from pinfold.commands.cli import main
 from pinfold.model.pod import CPU_PREFERENCES, NO_FACTS, AgentFacts
+from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
 from pinfold.pods.formats.pods import decode_pod, encode_pod
 from pinfold.pods.formats.stored_pods import decode_logged_pod, decode_stored_pod, encode_stored_pod
 from pinfold.policies.pods.cpu_preferences import granted_preferences, requested_preferences
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.comparison.report import convert_to_schema_3
 from tests.compatibility.stored import FACT_ANNOTATIONS, FIXTURES, assert_nothing_lost
 
@@ -83,3 +86,27 @@ def test_user_cannot_set_a_fact():
         assert (bool(granted_preferences(each)), requested_preferences(each).numa_node) == (False, None)
     assert decode_logged_pod(encode_stored_pod(replace(pod, facts=NEAR).as_asked)).facts == NEAR
     assert "facts" not in encode_pod(real)
+
+
+@pytest.mark.parametrize("is_redacted", [False, True])
+def test_decision_log_replays_with_the_node_of_a_device(capsys, tmp_path, is_redacted):
+    records = map(json.loads, (STORED / "decisions.jsonl").read_text().splitlines())
+    if is_redacted:
+        records = map(Redaction(b"salt").record, records)
+    (log := tmp_path / "log.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in records))
+    with pytest.raises(SystemExit) as exited:
+        main(["replay", "--check", str(log)])
+    assert (exited.value.code, "2 ok, 0 differ" in "".join(capsys.readouterr())) == (0, True)
+
+
+def test_redacted_state_has_the_granted_preferences_without_the_name_of_the_device():
+    pod = Redaction(b"salt").pod(read_state("host").pods["near"].pod)
+    assert pod.facts == replace(NEAR, granted_preferences="one-thread-per-core,near=device,numa-node=1")
+
+
+def test_published_record_of_an_earlier_agent_has_its_facts():
+    """0.9.0 published a waiting pod in the form of its state file."""
+    records = json.loads((STORED / "host/pinfold_state").read_text().splitlines()[1])["pods"]
+    annotation = json.loads((STORED.parent / "kubernetes/allocation-details.json").read_text()) | {"waiting": records}
+    near = decode_allocation_details(json.dumps(annotation)).waiting["near"]
+    assert (near.pod.facts, near.resize.desired.facts) == (NEAR, NEAR)

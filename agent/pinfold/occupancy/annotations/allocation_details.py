@@ -23,7 +23,7 @@ from pinfold.model.devices import DeviceNodes, NodeDevices
 from pinfold.model.pod import Pod, PodStatus
 from pinfold.model.state import CPUState, Grants, MemoryState, PodRecord, State
 from pinfold.occupancy.annotations.admission_inputs import decode_device_counts, encode_device_counts
-from pinfold.occupancy.annotations.status import SCHEMA, parse_annotation
+from pinfold.occupancy.annotations.status import parse_annotation
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import Managers
 from pinfold.policies.marks import has_wrong_size
@@ -34,6 +34,7 @@ from pinfold.support.parsing.fields import Field, integer, numbered
 from pinfold.support.parsing.json_text import compact
 
 ALLOCATION_DETAILS = "pinfold.dev/allocation-details"
+DETAILS_SCHEMA = 2  # 1 has the records of state schema 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class AllocationDetails:
 
 
 NO_DETAILS = AllocationDetails()
-_EMPTY = compact({"schema": SCHEMA})
+_EMPTY = compact({"schema": DETAILS_SCHEMA})
 
 
 def encode_allocation_details(managers: Managers, state: State, devices: NodeDevices) -> str:
@@ -74,7 +75,7 @@ def encode_allocation_details(managers: Managers, state: State, devices: NodeDev
             "grants": encode_grants(_select_grants(state.grants, waiting)),
             "admitted": {uid: at for uid in holders if (at := state.pods[uid].admitted_seconds) > since},
         }
-    return compact({"schema": SCHEMA, **{name: value for name, value in fields.items() if value}})
+    return compact({"schema": DETAILS_SCHEMA, **{name: value for name, value in fields.items() if value}})
 
 
 def _is_waiting(record: PodRecord) -> bool:
@@ -128,7 +129,10 @@ def decode_allocation_details(annotation: str) -> AllocationDetails:
     """Decode the annotation. Each pod is named after its UID. Raises BadInputError."""
     if annotation == _EMPTY:
         return NO_DETAILS
-    root = parse_annotation(annotation)
+    root = parse_annotation(annotation, DETAILS_SCHEMA)
+    if root["schema"].count() == 1:
+        for record in root.get("waiting").elements():
+            migrate_record_to_schema_4(record)
     grants = root.get("grants")
     return AllocationDetails(
         {
@@ -150,8 +154,6 @@ def _decode_bytes_by_numa_node(value: object, path: str) -> Mapping[int, int]:
 
 
 def _decode_waiting_pod(fields: Field) -> PodRecord:
-    if "was_resized" not in fields:  # the annotation was stored with the records of state schema 3
-        migrate_record_to_schema_4(fields)
     record, uid = decode_record(fields, strict=False), fields["uid"].text()
     desired, actual = (pod and replace(pod, uid=uid, name=uid) for pod in (record.resize.desired, record.resize.actual))
     resize = replace(record.resize, desired=desired, actual=actual)

@@ -15,7 +15,7 @@ from pinfold.model.cpuset import MAX_CPUS, MAX_NODES, CPUSet
 from pinfold.model.pod import CPU, is_memory
 from pinfold.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState
 from pinfold.occupancy.annotations.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
+from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, DETAILS_SCHEMA
 from pinfold.occupancy.annotations.status import parse_annotation
 from pinfold.occupancy.cluster.nodes import ENABLE_STATUS, PublishedTopology
 from pinfold.occupancy.rules.values import Amounts, NodePolicies
@@ -103,7 +103,7 @@ def _with_core_facts(inputs: AdmissionInputs, details: str) -> AdmissionInputs:
     """Add what the allocation details say about the machine. Without them, no pod with CPU preferences fits."""
     if '"machine"' in details:
         try:
-            machine = with_core_facts(inputs.managers.machine, parse_annotation(details).get("machine"))
+            machine = with_core_facts(inputs.managers.machine, parse_annotation(details, DETAILS_SCHEMA).get("machine"))
         except BadInputError as error:
             raise BadInputError(f"annotation {ALLOCATION_DETAILS}: {error}") from error
     elif details:

@@ -85,7 +85,7 @@ class Credentials:
             why = "the key does not match the certificate" if error.reason == "KEY_VALUES_MISMATCH" else "not PEM"
             raise AccessError(
                 f"{self._certificate_origin()}: client certificate: {why}",
-                hint="provide the certificate and its key in PEM format",
+                hint="provide the certificate and its key in PEM format, without a passphrase",
             ) from error
 
     def certificate_error(self) -> str:

@@ -147,7 +147,8 @@ class Node:
         return worker.topology()
 
     def report(self, published=None):
-        assert self.placement.put_report(published or self.publish(), NOW) == ""
+        problem = self.placement.put_report(published or self.publish(), NOW)
+        assert problem == "", problem
 
     def is_placed(self, uid):
         return self.worker.state.pods[uid].unplaced is None

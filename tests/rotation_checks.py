@@ -421,6 +421,7 @@ CHECKS = {
         3,
         "cluster",
         (
+            "agent/pinfold/commands/cluster.py",
             "agent/pinfold/commands/kubectl.py",
             "agent/pinfold/occupancy/delivery/kubernetes.py",
             "agent/pinfold/tools/kubectl/",

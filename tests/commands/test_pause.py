@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from click.testing import CliRunner
 
-from pinfold.commands.pause import command
+from pinfold.commands.declarations.pause import command
 from tests.harness.agents import running
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands.podresources import command
+from pinfold.commands.declarations.podresources import command
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import MemoryBlock

@@ -17,7 +17,8 @@ from pinfold.model.state import ResizeState
 from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs, encode_admission_inputs
 from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
 from pinfold.occupancy.annotations.allocations import decode_allocations
-from pinfold.occupancy.annotations.status import PodState, decode_pod_status
+from pinfold.occupancy.annotations.pod_state import PodState
+from pinfold.occupancy.annotations.status import decode_pod_status
 from pinfold.occupancy.cluster.nodes import decode_published_topology
 from pinfold.parts.queues.accounting.node_report import decode_report
 from pinfold.parts.queues.rules.charge import NANO, NO_AMOUNTS

@@ -21,14 +21,8 @@ from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.state import Epoch, ResizeState
 from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs, encode_admission_inputs
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
-from pinfold.occupancy.annotations.status import (
-    AgentMode,
-    AgentStatus,
-    ContainerPinning,
-    PodPinning,
-    PodState,
-    decode_pod_status,
-)
+from pinfold.occupancy.annotations.pod_state import PodState
+from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, ContainerPinning, PodPinning, decode_pod_status
 from pinfold.occupancy.cluster.nodes import decode_published_topology
 from pinfold.occupancy.delivery.epoch import ReportEpoch
 from pinfold.occupancy.formats.heartbeat import Heartbeat

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.config.command import check
+from pinfold.commands.declarations.config import check
 from pinfold.model.cpuset import CPUSet
 from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.release.earlier import COMMITS

@@ -7,13 +7,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import click
-
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.direct_access import lock_state, read_state
 from pinfold.checkpoints.store import PID_NAME
-from pinfold.commands.common.group import CommandGroup
-from pinfold.commands.common.options import add_config_options, parse_config_overrides, require_finite
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.commands.common.undo import explain_failure
 from pinfold.commands.release import format_release_changes
 from pinfold.config.load import load
@@ -99,37 +96,7 @@ class CleanupRejectedError(CleanupTimeoutError):
     hint = "change the policy or quota that rejects the pods, and repeat the command"
 
 
-@click.group(cls=CommandGroup)
-def command() -> None:
-    """Unpin the containers on all nodes of a cluster after uninstalling pinfold.
-
-    `helm uninstall` and the manifest cleanup.yaml run these commands for you.
-
-    \b
-    Example:
-      pinfold cleanup node
-    """
-
-
-@command.command("node")
-@click.option(
-    "--timeout",
-    type=click.FloatRange(min=0),
-    callback=require_finite,
-    default=0,
-    help="Seconds to wait until the agent DaemonSet is deleted.",
-)
-@add_config_options
-def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Unpin all containers on this node, then delete pinfold's state and the reports it published to Kubernetes.
-
-    Unlike `pinfold release`, this does not prevent a later installation from pinning pods. Nothing is changed while the agent
-    DaemonSet exists or an agent is running. The exit status is 1 if a cgroup could not be written.
-
-    \b
-    Example:
-      pinfold cleanup node
-    """
+def run_clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
     values = load(config, parse_config_overrides(flags)).config
     server, directory = HTTPClient(resolve_apiserver_connection(values)), Path(values.state.directory)
     deadline = time.monotonic() + timeout
@@ -261,31 +228,7 @@ def _require_agent_uninstalled(server: HTTPClient) -> None:
         raise StillInstalledError(f"pinfold is still installed: DaemonSet {', '.join(names)}")
 
 
-@command.command("wait")
-@click.option("-n", "--namespace", required=True, help="The namespace of the cleanup DaemonSets.")
-@click.option(
-    "--timeout",
-    type=click.FloatRange(min=0),
-    callback=require_finite,
-    default=240,
-    show_default=True,
-    help="Timeout in seconds.",
-)
-@click.option(
-    "--delete-agents",
-    is_flag=True,
-    help="Delete that namespace's agent and device plugin DaemonSets first.",
-)
-@add_config_options
-def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Wait until the cleanup DaemonSets have unpinned the containers on all nodes. The exit status is 1 on timeout.
-
-    The command repeats the nodes' warnings, which name the pods to restart.
-
-    \b
-    Example:
-      pinfold cleanup wait --namespace kube-system
-    """
+def run_wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
     values = load(config, parse_config_overrides(flags)).config
     server = HTTPClient(resolve_apiserver_connection(values))
     deadline = time.monotonic() + timeout

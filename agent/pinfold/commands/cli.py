@@ -9,7 +9,7 @@ import signal
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import click
 
@@ -19,54 +19,57 @@ from pinfold.errors import AgentError
 from pinfold.support.display.terminal_text import labelled
 from pinfold.support.output import format_hint, print_line, print_lines
 
-# Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help imports
-# no command.
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+# Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help and
+# completion import no command.
 COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Getting started": {
-        "demo": ("pinfold.commands.demo.command", "Run a short demo; no root required."),
-        "run": ("pinfold.commands.run.command", "Run the agent in the foreground."),
-        "status": ("pinfold.commands.status", "Show the CPUs and memory allocated to each pod."),
-        "explain": ("pinfold.commands.explain.command", "Show where a pod would run, or why it is rejected."),
-        "pin": ("pinfold.commands.pin.command:pin", "Pin a systemd service or container to exclusive CPUs."),
-        "doctor": ("pinfold.commands.doctor", "Diagnose this node, the configuration and the agent."),
-        "docs": ("pinfold.commands.docs.command", "Read the manual."),
+        "demo": ("declarations.demo", "Run a short demo; no root required."),
+        "run": ("declarations.run", "Run the agent in the foreground."),
+        "status": ("declarations.status", "Show the CPUs and memory allocated to each pod."),
+        "explain": ("declarations.explain", "Show where a pod would run, or why it is rejected."),
+        "pin": ("declarations.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
+        "doctor": ("declarations.doctor", "Diagnose this node, the configuration and the agent."),
+        "docs": ("declarations.docs", "Read the manual."),
     },
     "Inspecting the node": {
-        "topology": ("pinfold.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
-        "podresources": ("pinfold.commands.podresources", "Query the PodResources API as a monitoring agent does."),
-        "occupancy": ("pinfold.commands.occupancy", "Show what pods occupy, including pending resizes."),
+        "topology": ("declarations.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
+        "podresources": ("declarations.podresources", "Query the PodResources API as a monitoring agent does."),
+        "occupancy": ("declarations.occupancy", "Show what pods occupy, including pending resizes."),
     },
     "Host workloads": {
-        "unpin": ("pinfold.commands.pin.command:unpin", "Undo `pinfold pin`."),
-        "exec": ("pinfold.commands.exec", "Run a command on the CPUs and memory of a container."),
-        "host-services": ("pinfold.commands.host_services", "Restrict the host's services to the reserved CPUs."),
+        "unpin": ("declarations.pin:unpin", "Undo `pinfold pin`."),
+        "exec": ("declarations.exec", "Run a command on the CPUs and memory of a container."),
+        "host-services": ("declarations.host_services", "Restrict the host's services to the reserved CPUs."),
     },
     "Managing the agent": {
-        "config": ("pinfold.commands.config.command", "Check, show or reload the configuration."),
-        "checkpoint": ("pinfold.commands.checkpoint.command", "Inspect, repair, import and export state files."),
-        "pause": ("pinfold.commands.pause", "Pause or resume exclusive allocations."),
-        "release": ("pinfold.commands.release", "Undo all CPU pinning until the agent is resumed."),
-        "uninstall": ("pinfold.commands.uninstall", "Remove pinfold and its changes from this host."),
+        "config": ("declarations.config", "Check, show or reload the configuration."),
+        "checkpoint": ("declarations.checkpoint", "Inspect, repair, import and export state files."),
+        "pause": ("declarations.pause", "Pause or resume exclusive allocations."),
+        "release": ("declarations.release", "Undo all CPU pinning until the agent is resumed."),
+        "uninstall": ("declarations.uninstall", "Remove pinfold and its changes from this host."),
     },
     "Troubleshooting": {
-        "gather": ("pinfold.commands.gather", "Collect a support bundle."),
-        "replay": ("pinfold.commands.replay", "Replay recorded decisions and compare the results."),
+        "gather": ("declarations.gather", "Collect a support bundle."),
+        "replay": ("declarations.replay", "Replay recorded decisions and compare the results."),
     },
     "Other commands": {
-        "completion": ("pinfold.commands.about:completion", "Print a shell completion script."),
-        "version": ("pinfold.commands.about:version", "Show the version and commit."),
-        "help": ("pinfold.commands.about:usage", "Show the help for a command."),
+        "completion": ("about:completion", "Print a shell completion script."),
+        "version": ("about:version", "Show the version and commit."),
+        "help": ("about:usage", "Show the help for a command."),
     },
     "Optional parts (alpha; off by default)": {
-        "queues": ("pinfold.commands.queues.command", "Show queue quotas, check resizes and simulate reclaim."),
+        "queues": ("declarations.queues", "Show queue quotas, check resizes and simulate reclaim."),
     },
     "Run by the Helm chart": {
         "scheduler-extender": (
-            "pinfold.commands.scheduler_extender",
+            "declarations.scheduler_extender",
             "Let kube-scheduler choose nodes that can pin (alpha).",
         ),
-        "device-plugin": ("pinfold.commands.device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
-        "cleanup": ("pinfold.commands.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
+        "device-plugin": ("declarations.device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
+        "cleanup": ("declarations.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
     },
 }
 COMMANDS = {name: command for commands in COMMANDS_BY_TASK.values() for name, command in commands.items()}
@@ -95,8 +98,14 @@ class LazyGroup(CommandGroup):
         if cmd_name not in COMMANDS:
             return None
         module, _, name = COMMANDS[cmd_name][0].partition(":")
-        command: click.Command = getattr(importlib.import_module(module), name or "command")
+        command: click.Command = getattr(importlib.import_module(f"pinfold.commands.{module}"), name or "command")
         return command
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        from click.shell_completion import CompletionItem
+
+        names = [CompletionItem(name, help=text) for name, (_, text) in COMMANDS.items() if name.startswith(incomplete)]
+        return [*names, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))  # aligns the summaries of all sections

@@ -10,14 +10,12 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-import click
-
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.direct_access import read_state
 from pinfold.checkpoints.mode import Mode, ModeFile
 from pinfold.checkpoints.store import NAME, lock_holder_pid
 from pinfold.commands.common.agent_discovery import find_config
-from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from pinfold.config.load import LoadedConfig, load
 from pinfold.config.resolve.cgroups import parse_parent_cgroup_path, probe_systemd
@@ -67,7 +65,7 @@ from pinfold.startup.preflight import check_nri_support, is_start_gate_enabled
 from pinfold.support.display.table import Tone, toned
 from pinfold.support.display.terminal_text import labelled
 from pinfold.support.kube.client import StatusError
-from pinfold.support.output import add_output_option, print_result
+from pinfold.support.output import print_result
 from pinfold.support.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 from pinfold.tools.doctor import node_requirements as doctor_checks
 from pinfold.tools.doctor.agent_health import NOT_RUNNING, find_agent_processes, probe_agent
@@ -92,28 +90,7 @@ _GetNode = Callable[[], AdmissionSnapshot | AgentError]
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
 
 
-@click.command()
-@add_config_options
-@add_output_option()
-def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
-    """Check whether pinfold can run on this node, and diagnose problems.
-
-    The command changes nothing and does not need a running agent. It shows every error and warning of `pinfold config check`.
-    If an agent is running, the command also shows its version, and lists its problems and those of its pods.
-
-    The exit status is 1 if a check fails, or if the agent cannot start, has crashed, hangs or is not ready. Warnings do not
-    affect it. An agent that was stopped, or has never run, is not a failure.
-
-    Without systemd, three other agents look stopped too. The first was killed before it locked its state directory, or all of
-    its sockets have been deleted since, as by a reboot. The second hangs before it has that lock, and was started with --set,
-    with --directory or without a configuration file. The third failed its first start on a file that you can read, but its
-    user cannot.
-
-    \b
-    Examples:
-      pinfold doctor
-      pinfold doctor --config ./config.yaml -o json
-    """
+def run_doctor(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     loaded = load(find_config(config and config.absolute()), parse_config_overrides(flags))
     findings = run_checks(loaded)
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]

@@ -25,7 +25,7 @@ from pinfold.checkpoints.formats.state import MAX_BYTES as MAX_STATE_BYTES
 from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.checkpoints.store import NAME
 from pinfold.commands.common.agent_discovery import find_config
-from pinfold.commands.common.options import add_config_options, add_socket_option, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.config.load import load
 from pinfold.config.resolve.kubelet.version import apply_node_version, read_saved_version
 from pinfold.config.schema import Config
@@ -47,37 +47,9 @@ _MAC_ADDRESS_IN_NAME = re.compile(r"/[a-z]{2}x[0-9a-f]{12}")  # systemd.net-nami
 _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psutil", "pydantic", "pyudev", "PyYAML")
 
 
-@click.command()
-@click.option(
-    "-o",
-    "--output",
-    type=click.Path(path_type=Path),
-    help="The archive to create.  [default: pinfold-gather-TIME.tar.gz]",
-)
-@add_config_options
-@add_socket_option
-@click.option(
-    "--max-bytes",
-    type=click.IntRange(min=1 << 16),
-    default=16 << 20,
-    show_default=True,
-    help="Maximum size of the bundle before compression.",
-)
-@click.option("--no-redact", is_flag=True, help="Keep the names of pods, namespaces and containers.")
-def command(
+def run_gather(
     output: Path | None, config: Path | None, flags: tuple[str, ...], socket: Path, max_bytes: int, no_redact: bool
 ) -> int:
-    """Collect a support bundle with the machine's topology, the configuration, the state and recent decisions.
-
-    The names of pods, namespaces and containers are replaced with pseudonyms. Labels and annotations are omitted, except
-    those that affect the choice of CPUs. `pinfold replay --check`, `pinfold topology --sysroot` and `pinfold explain --sysroot`
-    can read the bundle. The agent does not need to be running.
-
-    \b
-    Examples:
-      pinfold gather
-      pinfold gather -o /tmp/support.tar.gz --no-redact
-    """
     now = datetime.now(UTC)
     path = output or Path(f"pinfold-gather-{now:%Y%m%d-%H%M%S}.tar.gz")
     loaded = load(find_config(config), parse_config_overrides(flags))

@@ -7,9 +7,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
-import click
-
-from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.commands.common.undo import undo_on_failure
 from pinfold.config.load import ConfigError, load
 from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
@@ -45,38 +43,9 @@ _NEXT_STEP_V1 = (
 )
 
 
-@click.command()
-@add_config_options
-@click.option(
-    "--plan", "mode", flag_value="plan", default="plan", help="Show the drop-in files without writing them (default)."
-)
-@click.option("--apply", "mode", flag_value="apply", help="Write the drop-in files.")
-@click.option("--remove", "mode", flag_value="remove", help="Remove the drop-in files.")
-@click.option(
-    "--shared",
-    is_flag=True,
-    help="Also let host services use the CPUs of the current shared pool. Requires a running agent.",
-)
-@click.option(
-    "--directory",
-    type=click.Path(path_type=Path),
-    default=Path("/etc/systemd"),
-    help="The systemd configuration directory.  [default: /etc/systemd]",
-)
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
-def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool, directory: Path, output: str) -> int:
-    """Restrict this host's services, sessions and virtual machines to the reserved CPUs, using systemd drop-ins.
-
-    On cgroup v2, this sets AllowedCPUs= for system.slice, user.slice, machine.slice and init.scope. On cgroup v1, it sets
-    CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent, and prints
-    the commands that make its changes take effect.
-
-    \b
-    Examples:
-      pinfold host-services
-      pinfold host-services --apply
-      pinfold host-services --remove
-    """
+def run_host_services(
+    config: Path | None, flags: tuple[str, ...], mode: str, shared: bool, directory: Path, output: str
+) -> int:
     if mode != "plan" and own_pod_name() is not None and not os.access(directory, os.W_OK):
         raise BadInputError(
             f"{directory}: this pod cannot change the node's systemd configuration",

@@ -12,28 +12,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
 
-import click
 import grpc
 from google.protobuf.json_format import MessageToDict
 
 from pinfold.client import Connection, connect, get_occupancy, watch_occupancy
 from pinfold.client.channel import TIMEOUT_SECONDS
-from pinfold.commands.common.agent_discovery import find_node_socket
-from pinfold.commands.common.options import add_namespace_option
-from pinfold.commands.common.pod_arguments import (
-    add_filename_option,
-    format_problems,
-    read_pod_names,
-    resolve_pod_name,
-    warn_of_unused_name,
-)
+from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
 from pinfold.errors import AgentError
 from pinfold.model.problems import Problem, select_for_pods
 from pinfold.model.status_keys import ProblemFields
 from pinfold.occupancy.display.text import format_occupancy, format_report_pods
 from pinfold.proto.node_v1_pb2 import StatusRequest
 from pinfold.status.formats.problems import decode_problems
-from pinfold.support.output import add_output_option, print_document, print_line, print_result, terminal_width
+from pinfold.support.output import print_document, print_line, print_result, terminal_width
 from pinfold.support.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 _PROBLEM_POLL_SECONDS = 1.0
@@ -86,20 +77,7 @@ def _list_pod_names(report: Mapping[str, Any]) -> set[str]:
     return {f"{pod['namespace']}/{pod['name']}" for pod in (*report["pods"].values(), *report.get("pending", ()))}
 
 
-@click.command()
-@click.argument("pods", nargs=-1, metavar="[POD]...")
-@add_namespace_option
-@add_filename_option
-@click.option("--queue", metavar="QUEUE", help="Show only pods whose label names this queue.")
-@click.option(
-    "--socket",
-    type=click.Path(path_type=Path, readable=False),
-    default=find_node_socket,
-    help="The socket of the agent's node service.  [default: auto-detected]",
-)
-@add_output_option("wide")
-@click.option("-w", "--watch", is_flag=True, help="Print the report again after every change, until interrupted.")
-def command(
+def run_occupancy(
     pods: tuple[str, ...],
     namespace: str | None,
     files: tuple[Path, ...],
@@ -108,21 +86,6 @@ def command(
     output: str,
     watch: bool,
 ) -> None:
-    """Show the desired, allocated, actual and effective sizes of the pods, and the room on each NUMA node.
-
-    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown. Filters do not change the node's totals.
-
-    Schedulers and queues count the effective size, which is the largest of the other three unless a resize is infeasible.
-    `-o wide` adds the containers and what they hold on each NUMA node. `-o json` prints the occupancy report; with --watch,
-    each line is a full report. See `pinfold docs occupancy`.
-
-    \b
-    Examples:
-      pinfold occupancy
-      pinfold occupancy db -n prod
-      pinfold occupancy --queue research
-      pinfold occupancy --watch -o json
-    """
     selected = _PodFilter([*pods, *read_pod_names(files)], namespace, queue)
     with connect(socket) as node:
         try:

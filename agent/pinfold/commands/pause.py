@@ -6,30 +6,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import click
-
-from pinfold.commands.common.options import add_socket_option, select_agent_to_change
+from pinfold.commands.common.options import select_agent_to_change
 from pinfold.daemon.control.client import ControlClient, RemoteError
 from pinfold.model.text.plurals import format_count
 from pinfold.support.output import print_line
 
 
-@click.command()
-@click.option(
-    "--off", is_flag=True, help="Resume allocation. After `pinfold release --apply`, this also pins all pods again."
-)
-@add_socket_option
-def command(off: bool, socket: Path) -> int:
-    """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
-
-    The pause persists across agent restarts. During the pause, new pods that request exclusive CPUs do not get them: pods
-    from manifest files wait, and Kubernetes pods run in the shared pool and are reported as unplaced.
-
-    \b
-    Examples:
-      pinfold pause
-      pinfold pause --off
-    """
+def run_pause(off: bool, socket: Path) -> int:
     client = ControlClient(select_agent_to_change(socket))
     before = _read_status(client)
     client.call("pause", {"on": not off})

@@ -7,13 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import click
-
 from pinfold.checkpoints import file_names
 from pinfold.commands.common.agent_discovery import find_config
 from pinfold.commands.common.options import (
-    add_config_options,
-    add_socket_option,
     parse_config_overrides,
     select_agent_to_change,
 )
@@ -28,29 +24,7 @@ from pinfold.support.output import print_result
 _RUNTIME_SECONDS = 120.0  # the agent may update many containers through the runtime, or wait for it in vain
 
 
-@click.command()
-@click.option(
-    "--plan", "mode", flag_value="plan", default="plan", help="Show the changes without applying them (default)."
-)
-@click.option("--apply", "mode", flag_value="apply", help="Apply the changes, and stop allocating exclusive CPUs.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
-@add_socket_option
-@add_config_options
-def command(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
-
-    If the agent is running, it applies the changes and keeps its state, so that `pinfold pause --off` can pin the pods again.
-    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself,
-    and its annotations of pods. Evicted services are started. The exit status is 1 if a cgroup could not be written.
-    To remove pinfold and its pins from a host, use `pinfold uninstall`.
-
-    With --config, the command acts on that file's agent, unless --socket or PINFOLD_SOCKET names another.
-
-    \b
-    Examples:
-      pinfold release --plan
-      systemctl disable --now pinfold && pinfold release --apply
-    """
+def run_release(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
     socket = select_agent_to_change(socket, config, flags)
     try:
         result = _release_with_agent(socket, apply=mode == "apply")

@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, cast
 
-import click
-
 from pinfold.errors import BadInputError
 from pinfold.model.text.plurals import format_count
 from pinfold.support.output import print_document, print_line
@@ -45,32 +43,7 @@ def _open_record_file(path: Path) -> BinaryIO:
     return cast(BinaryIO, gzip.open(path)) if path.suffix == ".gz" else path.open("rb")
 
 
-@click.command()
-@click.argument("files", nargs=-1, required=True, metavar="FILE...")
-@click.option(
-    "--check",
-    "compare",
-    is_flag=True,
-    help="Compare each result with the record's `want` field, and exit with status 1 if any differs.",
-)
-@click.option(
-    "--profile",
-    type=click.Choice(["0.18", "0.19", "main"]),
-    default="0.18",
-    help="The KAI-Scheduler version to follow for queue records.",
-)
-def command(files: tuple[str, ...], compare: bool, profile: str) -> int:
-    """Replay recorded decisions, and print one result per record.
-
-    FILE is a JSON Lines file, plain or gzipped, with records of the form {"kind", "id", "input", "want"}. It can also be a
-    support bundle from `pinfold gather`, or - for standard input.
-
-    \b
-    Examples:
-      pinfold replay decisions.jsonl
-      pinfold replay --check take_cpus.jsonl.gz
-      pinfold replay --check pinfold-gather-20261129-210000.tar.gz
-    """
+def run_replay(files: tuple[str, ...], compare: bool, profile: str) -> int:
     context = Context(profile=profile)
     tally = Tally()
     for name in files:

@@ -10,8 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-import click
-
 from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config
 from pinfold.parts.scheduler.api import extender_routes
@@ -28,7 +26,6 @@ from pinfold.support.servers.http import HTTPLimits, HTTPServer
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.routes import health_routes
 
-DEFAULT_PORT = 9561
 _BIND_THREADS = 16
 # The scheduler binds each pod on its own connection, and keeps idle ones for 90 s.
 _LIMITS = HTTPLimits(idle_seconds=120.0, connections=512)
@@ -36,31 +33,7 @@ _COLLECT_SECONDS = 2.0
 _log = logging.getLogger("pinfold")
 
 
-@click.command()
-@click.option(
-    "--port", type=click.IntRange(1, 65535), default=DEFAULT_PORT, show_default=True, help="The port on 127.0.0.1."
-)
-@click.option(
-    "--metrics-port",
-    type=click.IntRange(1, 65535),
-    metavar="PORT",
-    help="Also serve metrics and health checks on this port of all addresses.",
-)
-@click.option(
-    "--agent-namespace", default="", metavar="NAMESPACE", help="The namespace of the agents' pods.  [default: any]"
-)
-@click.option("-v", "--verbose", is_flag=True, help="Enable debug logging.")
-def command(port: int, metrics_port: int | None, agent_namespace: str, verbose: bool) -> int:
-    """Let kube-scheduler choose only nodes that can pin a pod.
-
-    The extender serves filter, prioritize, preempt and bind. It runs the agent's admission on the reports that agents publish.
-    It reads the cluster with $KUBECONFIG, or with the service account of its pod. See `pinfold docs scheduling`.
-
-    \b
-    Examples:
-      KUBECONFIG=~/.kube/config pinfold scheduler-extender
-      pinfold scheduler-extender --port 8888
-    """
+def run_scheduler_extender(port: int, metrics_port: int | None, agent_namespace: str, verbose: bool) -> int:
     configure_logging(verbose=verbose)
     cluster, health, stopped = LiveCluster(_find_api_server(), agent_namespace), HealthChecks(), threading.Event()
     handle_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set})

@@ -7,17 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
-import click
-
 from pinfold.checkpoints.formats.evictions import describe_pending_starts
-from pinfold.commands.common.options import add_namespace_option, add_socket_option
-from pinfold.commands.common.pod_arguments import (
-    add_filename_option,
-    format_problems,
-    read_pod_names,
-    resolve_pod_name,
-    warn_of_unused_name,
-)
+from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
 from pinfold.daemon.control.client import ControlClient
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.isolation import Isolation
@@ -60,7 +51,7 @@ from pinfold.support.display.table import (
     table_lines,
     toned,
 )
-from pinfold.support.output import add_output_option, print_line, print_result, terminal_width
+from pinfold.support.output import print_line, print_result, terminal_width
 
 WATCH_SECONDS = 1.0
 _INTERFERENCE_COLUMNS = ("INTERFERENCE", "LOST", "OTHERS", "STEAL")
@@ -91,16 +82,7 @@ _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
 
 
-@click.command()
-@click.argument("pods", nargs=-1, metavar="[POD]...")
-@add_namespace_option
-@add_filename_option
-@click.option("--exclusive", is_flag=True, help="Show only pods with exclusive CPUs.")
-@click.option("--rejected", "--refused", "refused", is_flag=True, help="Show only rejected pods.")
-@add_output_option("wide", "name")
-@click.option("-w", "--watch", is_flag=True, help="Print the status again after every change, until interrupted.")
-@add_socket_option
-def command(
+def run_status(
     pods: tuple[str, ...],
     namespace: str | None,
     files: tuple[Path, ...],
@@ -110,25 +92,6 @@ def command(
     watch: bool,
     socket: Path,
 ) -> int:
-    """Show the CPUs and memory allocated to each pod, the free resources, and rejected pods with the reason.
-
-    POD is NAME, pod/NAME or NAMESPACE/NAME, or the name of a pinned service or container. If it is omitted, all pods are shown.
-    The STATUS of a pin without a process is stopped, or failed if its unit has failed.
-
-    The KERNEL column shows whether the kernel enforces a running container's CPUs, memory nodes and CFS quota: applied, not
-    applied or unknown. The INTERFERENCE column shows whether other tasks used its exclusive CPUs during the last minute;
-    -o wide adds the three measurements on which that column is based. The exit status is 1 if the agent is not ready.
-
-    On a terminal, the tables omit columns and shorten names to fit. With -o wide, or in a pipe, they are complete.
-
-    \b
-    Examples:
-      pinfold status
-      pinfold status web -o wide
-      pinfold status -n batch --rejected
-      pinfold status -o json
-      pinfold status --watch
-    """
     client = ControlClient(socket)
     names = [*pods, *read_pod_names(files)]
     shown: Mapping[str, object] | None = None

@@ -5,6 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+SCHEDULER_NAME = "kai-scheduler"
+
+
+PROFILE_NAMES = ("0.18", "0.19", "main")  # the versions of KAI-Scheduler whose rules are known
+
+
 QUEUE_LABEL = "kai.scheduler/queue"  # a pod label; upstream's default, the key is configurable
 POD_GROUP_ANNOTATION = "pod-group-name"  # a pod annotation
 

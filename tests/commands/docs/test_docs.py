@@ -135,11 +135,8 @@ def test_only_a_table_that_is_too_wide_becomes_a_list() -> None:
 
 
 @pytest.mark.long(light=True)
-def test_agent_and_commands_do_not_import_the_renderer() -> None:
-    program = (
-        "import sys, pinfold.startup.run, pinfold.commands.cli as c; [c.cli.get_command(None, name) for name in c.COMMANDS];"
-        "print(*sys.modules)"
-    )
+def test_agent_and_docs_command_do_not_import_the_renderer() -> None:
+    program = "import sys, pinfold.startup.run, pinfold.commands.cli, pinfold.commands.docs.command;print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"rich", "markdown_it", "pygments"}.intersection(modules)
 

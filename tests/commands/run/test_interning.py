@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 
 from click.testing import CliRunner
 
+from pinfold.commands.declarations.run import command
 from pinfold.commands.run import command as run
 from pinfold.commands.run import directory as run_directory
 
@@ -22,7 +23,7 @@ def test_run_command_does_not_intern_path_components(monkeypatch, tmp_path):
     monkeypatch.setattr(run_directory, "run_agent_in_directory", parse_paths)
     monkeypatch.setattr(run, "configure_logging", lambda verbose: None)
     monkeypatch.setattr(gc, "freeze", lambda: None)
-    assert CliRunner().invoke(run.command, ["--directory", str(tmp_path)]).exit_code == 0
+    assert CliRunner().invoke(command, ["--directory", str(tmp_path)]).exit_code == 0
     assert components == [name, name]
     assert components[0] is not components[1]
     assert sys.intern is intern

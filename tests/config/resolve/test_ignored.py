@@ -11,8 +11,9 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.config.command import check
-from pinfold.commands.doctor import command as doctor
+from pinfold.commands.declarations.config import check
+from pinfold.commands.declarations.doctor import command as doctor
+from pinfold.commands.declarations.queues import serve
 from pinfold.commands.queues import serve as queues_serve
 from pinfold.config import load as loading
 from pinfold.config.load import ConfigError, load
@@ -137,7 +138,7 @@ def test_queue_server_logs_ignored_settings_and_starts(tmp_path, monkeypatch, ca
     monkeypatch.setattr(queues_serve, "serve", served.append)
     monkeypatch.setattr(queues_serve, "configure_logging", lambda verbose: None)
     monkeypatch.setattr(queues_serve.gc, "freeze", lambda: None)
-    CliRunner().invoke(queues_serve.command, [f"--config={write(tmp_path, 'queues: {auth: }')}"])
+    CliRunner().invoke(serve, [f"--config={write(tmp_path, 'queues: {auth: }')}"])
     assert len(served) == 1
     assert ["queues.auth: a section without a value" in each.facts["problem"] for each in caplog.records] == [True]
 

@@ -12,8 +12,9 @@ from pinfold.model.devices import NodeDevices, PodDevices
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.occupancy.annotations.admission_inputs import ADMISSION, decode_admission_inputs
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS
+from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.publish import limit_node_annotations
-from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, PodPinning, PodState, decode_agent_status
+from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, PodPinning, decode_agent_status
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.decision_log.records import decode_devices, encode_devices
 from pinfold.support.parsing.fields import FieldError

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 from click.testing import CliRunner, Result
 
-from pinfold.commands.queues.command import command
+from pinfold.commands.declarations.queues import command
 
 Document: TypeAlias = dict[str, Any]
 QUEUE = "kai.scheduler/queue"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.parts.queues.rules.options import PROFILE_NAMES
+from pinfold.model.queue import PROFILE_NAMES
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import Context, answer
 from tests.harness.shared import CONFORMANCE, SELECTED, records

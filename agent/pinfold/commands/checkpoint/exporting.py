@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-import click
-
 from pinfold.checkpoints.direct_access import read_state
 from pinfold.checkpoints.formats.kubelet.handover import (
     Export,
@@ -19,7 +17,7 @@ from pinfold.checkpoints.formats.kubelet.handover import (
     export,
     forms_for,
 )
-from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.commands.common.undo import explain_failure, undo_on_failure
 from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
 from pinfold.config.load import load
@@ -50,42 +48,7 @@ from pinfold.tools.migration.settings import (
 )
 
 
-@click.command("export")
-@click.option(
-    "--kubelet-version", required=True, metavar="1.N", help="Version of the kubelet that will read the files."
-)
-@click.option(
-    "--pod-level-managers",
-    is_flag=True,
-    help="Write checkpoints for a kubelet that enables the PodLevelResourceManagers feature gate.  [default: auto-detected]",
-)
-@click.option(
-    "--state",
-    "state_path",
-    type=click.Path(exists=True, path_type=Path),
-    metavar="FILE|DIR",
-    help="The state to export.  [default: /var/lib/pinfold]",
-)
-@click.option("--plan", "mode", flag_value="plan", help="Show what --apply would do, without changing anything.")
-@click.option(
-    "--apply",
-    "mode",
-    flag_value="apply",
-    help="Roll this node back to the kubelet's managers: write the checkpoints, and reset the pod cgroups to all CPUs.",
-)
-@click.option(
-    "--to",
-    "target",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Write the checkpoint files to this directory.  [default: the kubelet's root directory if --apply is set]",
-)
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Overwrite existing files, and write files even if the kubelet would reject them or a pod.",
-)
-@add_config_options
-def export_command(
+def run_export(
     kubelet_version: str,
     pod_level_managers: bool,
     state_path: Path | None,
@@ -95,18 +58,6 @@ def export_command(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
-    """Convert pinfold's state to kubelet checkpoints, and list any data that is lost in the conversion.
-
-    To roll back to the kubelet's managers, stop the kubelet and the agent, run this command with --apply, give the kubelet
-    the printed settings, and start it. They are weaker than pinfold's where the kubelet would otherwise terminate a running
-    pod. The exit status is 1 if the kubelet would still terminate a pod, or would fail to start.
-
-    \b
-    Examples:
-      pinfold checkpoint export --kubelet-version 1.36 --plan
-      pinfold checkpoint export --kubelet-version 1.36 --apply
-      pinfold checkpoint export --kubelet-version 1.37 --to /tmp/files
-    """
     values = load(config, parse_config_overrides(flags)).config if mode or config or flags else Config()
     state = read_state(state_path or Path(values.state.directory))
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)

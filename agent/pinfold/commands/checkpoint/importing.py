@@ -24,7 +24,7 @@ from pinfold.checkpoints.repair.apply import plan_safe_steps
 from pinfold.checkpoints.repair.output import encode_steps, render_steps
 from pinfold.checkpoints.repair.plan import Holders
 from pinfold.checkpoints.store import StateStore
-from pinfold.commands.common.options import add_config_options, add_sysroot_option, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.commands.common.undo import undo_on_failure
 from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
 from pinfold.config.kubelet.merged import read_kubelet_config
@@ -64,39 +64,7 @@ from pinfold.tools.migration.settings import (
 )
 
 
-@click.command("import")
-@click.argument(
-    "directory", metavar="[DIR]", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path)
-)
-@click.option(
-    "--pods",
-    "pods_path",
-    type=click.Path(exists=True, path_type=Path),
-    help="JSON file with the kubelet's response to GET /pods.",
-)
-@click.option(
-    "--containers",
-    "containers_path",
-    type=click.Path(exists=True, path_type=Path),
-    help='JSON file that lists the containers as [{"ID", "UID", "Name"}]. Required for a V1 CPU checkpoint.',
-)
-@click.option("--accept-unverified", is_flag=True, help="Accept checkpoint files that have no checksum.")
-@click.option(
-    "--kubelet-config",
-    "saved_settings",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The kubelet's effective settings, saved from `pinfold config kubelet`.  [default: auto-detected]",
-)
-@click.option("--force", is_flag=True, help="Migrate the node even if the kubelet's settings cannot be found.")
-@click.option(
-    "--plan", "plan_only", is_flag=True, help="Show what --apply would do, without changing anything (default)."
-)
-@click.option(
-    "--apply", "apply_", is_flag=True, help="Perform the import. Without DIR, also replace the kubelet's checkpoints."
-)
-@add_sysroot_option
-@add_config_options
-def import_command(
+def run_import(
     directory: Path | None,
     pods_path: Path | None,
     containers_path: Path | None,
@@ -109,22 +77,6 @@ def import_command(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
-    """Import the kubelet's CPU and memory allocations, so that running pods keep their CPUs.
-
-    Without DIR, the command migrates the node. It writes pinfold's state, copies the kubelet's policies into pinfold's
-    configuration, and replaces the kubelet's checkpoints. The new checkpoints require the kubelet's CPU and memory manager
-    policies to be none. Stop the kubelet first; its pods keep running.
-
-    With DIR, the command reads the checkpoints in that directory and writes only pinfold's state.
-
-    All checkpoint versions are supported. Allocations that do not fit this machine and configuration are listed.
-
-    \b
-    Examples:
-      pinfold checkpoint import --plan
-      pinfold checkpoint import --apply
-      pinfold checkpoint import ./saved --pods pods.json
-    """
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply are mutually exclusive")
     options = parse_config_overrides(flags)

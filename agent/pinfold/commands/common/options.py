@@ -16,6 +16,13 @@ from pinfold.commands.common.environment import SOCKET_VARIABLE
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
+class DetectedOption(click.Option):
+    """An option whose default is searched for. Completion skips the search, which can load the configuration."""
+
+    def get_default(self, ctx: click.Context, call: bool = True) -> Any:
+        return None if ctx.resilient_parsing else super().get_default(ctx, call)
+
+
 def add_config_options(function: _F) -> _F:
     """Add the options `--config FILE` and `--set KEY=VALUE` to a command, as the parameters `config` and `flags`."""
     function = click.option(
@@ -35,6 +42,7 @@ def add_socket_option(function: _F) -> _F:
         "--socket",
         type=click.Path(path_type=Path, readable=False),
         envvar=SOCKET_VARIABLE,
+        cls=DetectedOption,
         default=find_control_socket,
         help=f"The agent's control socket.  [default: ${SOCKET_VARIABLE}, or auto-detected]",
     )(function)
@@ -107,3 +115,16 @@ def parse_config_overrides(flags: tuple[str, ...]) -> dict[str, Any]:
         except (yaml.YAMLError, ValueError, RecursionError) as error:
             raise click.BadParameter(f"{flag!r}: the value is not valid YAML", param_hint="--set") from error
     return values
+
+
+def add_filename_option(function: _F) -> _F:
+    """Add the option `-f FILE` to a command, as the parameter `files`."""
+    return click.option(
+        "-f",
+        "--filename",
+        "files",
+        multiple=True,
+        metavar="FILE",
+        type=click.Path(path_type=Path, allow_dash=True),
+        help="A manifest file, a directory of manifests, or - for standard input.",
+    )(function)

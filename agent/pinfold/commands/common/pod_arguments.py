@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar
-
-import click
+from typing import Any
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.problems import Problem, explain_missing_pod
@@ -22,7 +20,6 @@ from pinfold.support.output import print_line
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
 SYSTEMD_ROOT = Path("/")  # contains the sockets of the systemd that resolves the aliases of units
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class NoSuchPodError(BadInputError):
@@ -76,19 +73,6 @@ def warn_of_unused_name(field: str, name: str, pods: Iterable[Mapping[str, Any]]
     used = sorted({pod[field] for pod in pods} - {""})
     if used and name not in used:
         print_line(f"note: no pod on this node is in {field} {name}; use one of {', '.join(used)}", err=True)
-
-
-def add_filename_option(function: _F) -> _F:
-    """Add the option `-f FILE` to a command, as the parameter `files`."""
-    return click.option(
-        "-f",
-        "--filename",
-        "files",
-        multiple=True,
-        metavar="FILE",
-        type=click.Path(path_type=Path, allow_dash=True),
-        help="A manifest file, a directory of manifests, or - for standard input.",
-    )(function)
 
 
 def is_file_argument(text: str) -> bool:

@@ -11,14 +11,9 @@ import click
 import yaml
 
 from pinfold.commands.common.agent_discovery import find_config
-from pinfold.commands.common.group import CommandGroup
 from pinfold.commands.common.options import (
-    add_config_options,
-    add_sample_option,
-    add_sysroot_option,
     parse_config_overrides,
 )
-from pinfold.commands.config.reload import reload
 from pinfold.config.kubelet.locate import SETTINGS_HINT
 from pinfold.config.load import LoadedConfig, load
 from pinfold.config.resolve.kubelet.settings import discover_kubelet, inherit_from_kubelet, load_with_kubelet_defaults
@@ -43,35 +38,14 @@ from pinfold.policies.managers import (
 )
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.support.display.terminal_text import unwrapped
-from pinfold.support.output import add_output_option, print_document, print_line, print_lines, print_result
+from pinfold.support.output import print_document, print_line, print_lines, print_result
 from pinfold.tools.doctor.config_findings import Impact, Target, check_config, describe_sources
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.capture import open_sample_machine, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
 
 
-@click.group(cls=CommandGroup)
-def command() -> None:
-    """Check, show or reload the configuration.
-
-    \b
-    Example:
-      pinfold config check --config ./config.yaml
-    """
-
-
-@command.command("show")
-@add_config_options
-@click.option("--changed", is_flag=True, help="Show only values that differ from the defaults.")
-@add_output_option()
-def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
-    """Show the effective configuration, with the origin of every value.
-
-    \b
-    Examples:
-      pinfold config show --config ./config.yaml
-      pinfold config show --changed
-    """
+def run_show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
     loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
     values = {
         key: (value, _find_value_origin(loaded, key, is_default=default))
@@ -92,25 +66,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
     return 0
 
 
-@command.command()
-@add_config_options
-@add_sysroot_option
-@add_sample_option
-def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
-    """Check whether the agent would start with this configuration, on this machine or on a sysfs capture.
-
-    The check also fails if the agent would ignore a setting or a file, for example because its name is misspelt.
-
-    Without --sysroot and --sample, the configured sockets, groups, certificates, cgroups and directories are also checked.
-    Whether the ports and sockets are free is checked only if no agent is running. Nothing is changed.
-
-    With --sysroot, the kubelet's settings are read from the capture, if it has them. Paths in kubeletConfig and
-    kubeletConfigDir still refer to this machine.
-
-    \b
-    Example:
-      pinfold config check --config ./config.yaml
-    """
+def run_check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
     if sample and root is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
     target = Target.THIS_NODE
@@ -142,17 +98,7 @@ def _print_finding(label: str, error: AgentError) -> None:
         print_line(f" hint: {error.hint}", err=True)
 
 
-@command.command("kubelet")
-@add_config_options
-def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
-    """Show the effective settings of this node's kubelet that pinfold uses, and where they were found.
-
-    The output is a KubeletConfiguration that you can pass to `checkpoint import --kubelet-config`.
-
-    \b
-    Example:
-      pinfold config kubelet
-    """
+def run_show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
     kubelet = discover_kubelet(load(find_config(config), parse_config_overrides(flags)).config)
     if (settings := kubelet.settings) is None:
         raise ConfigError(f"the kubelet's settings were not found: {kubelet.problem}", hint=SETTINGS_HINT)
@@ -161,9 +107,6 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
     print_line(unwrapped(f"# {kubelet}"))
     print_document(yaml.safe_dump({**head, **settings.values, **settings.node, **runtime}, sort_keys=False))
     return 0
-
-
-command.add_command(reload)
 
 
 def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Iterator[str]:

@@ -7,9 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import click
-
-from pinfold.commands.common.options import add_socket_option, select_agent_to_change
+from pinfold.commands.common.options import select_agent_to_change
 from pinfold.daemon.control.client import ControlClient, RemoteError
 from pinfold.startup.config_watch import DIFFERS
 from pinfold.support.output import print_lines
@@ -18,18 +16,7 @@ from pinfold.support.process.own_pod import hint_for_deployment
 Status = Mapping[str, Any]
 
 
-@click.command()
-@add_socket_option
-def reload(socket: Path) -> int:
-    """Make the running agent reload its configuration files.
-
-    The command lists the keys that were applied, those that need a restart, and the agent's problems. If the files are invalid,
-    it prints the error. The previous configuration then stays in effect, and the agent is not ready until a reload succeeds.
-
-    \b
-    Example:
-      pinfold config reload
-    """
+def run_reload(socket: Path) -> int:
     client = ControlClient(select_agent_to_change(socket))
     before: Status = {}
     with suppress(RemoteError):  # a reload may be what the agent needs

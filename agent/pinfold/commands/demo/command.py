@@ -15,7 +15,6 @@ from importlib.resources import files
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-import click
 import grpc
 import yaml
 
@@ -99,18 +98,7 @@ What to try next:
   pinfold docs                            # list the manual's pages"""
 
 
-@click.command()
-def command() -> int:
-    """Run a short demo of pinning, a restart, PodResources, resizes and queues.
-
-    The demo starts the real agent, first on this machine and then on a sample machine with two sockets. It does not require
-    root, and keeps its files in a temporary directory. If you have permission to write cgroups, it also starts two processes
-    and shows how their CPU affinity changes.
-
-    \b
-    Example:
-      pinfold demo
-    """
+def run_demo() -> int:
     with tempfile.TemporaryDirectory(prefix="pinfold-demo-") as directory:
         _run_demo_on_local_machine(Path(directory) / "here")
         try:

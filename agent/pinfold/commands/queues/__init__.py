@@ -1,1 +1,1 @@
-"""`pinfold queues`. command.py has the queries, and imports serve.py only for `pinfold queues serve`."""
+"""`pinfold queues`. command.py has the queries, and serve.py has `pinfold queues serve`."""

@@ -12,14 +12,12 @@ from dataclasses import dataclass, replace
 from functools import partial, wraps
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from pinfold.commands.common.agent_discovery import find_accountant
-from pinfold.commands.common.group import CommandGroup
-from pinfold.commands.common.options import require_finite
 from pinfold.errors import BadInputError
 from pinfold.model.pod import Pod
 from pinfold.model.versions import ResizeRule
@@ -66,10 +64,9 @@ from pinfold.parts.queues.formats.queue_objects import (
 from pinfold.parts.queues.formats.queue_usage import USAGE_HINT, decode_usage
 from pinfold.parts.queues.rules.capacity import violations
 from pinfold.parts.queues.rules.charge import index_resize_rules
-from pinfold.parts.queues.rules.options import PROFILE_NAMES, Profile, QueueOptions
+from pinfold.parts.queues.rules.options import Profile, QueueOptions
 from pinfold.parts.queues.rules.quantities import parse_total
 from pinfold.parts.queues.rules.resize_admission import ResizeOptions, decide_resize, status_charge
-from pinfold.parts.queues.rules.workloads import SCHEDULER_NAME
 from pinfold.parts.queues.simulator.completion import completed, find_job_without_pods
 from pinfold.parts.queues.simulator.cycle import ask
 from pinfold.parts.queues.simulator.jobs import Job, job_named
@@ -81,104 +78,12 @@ from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import (
-    add_output_option,
     print_line,
     print_lines,
     print_result,
     terminal_width,
 )
 from pinfold.support.parsing.fields import FieldError
-
-_F = TypeVar("_F", bound=Callable[..., Any])
-_RULES = (
-    click.argument("files", nargs=-1, metavar="[FILE...]"),
-    click.option(
-        "-f", "--filename", "more", multiple=True, metavar="FILE", help="Read objects from FILE, as with kubectl -f."
-    ),
-    click.option(
-        "--kubeconfig",
-        type=click.Path(path_type=Path),
-        metavar="FILE",
-        help="Read objects from the cluster in this kubeconfig.",
-    ),
-    click.option(
-        "--shard",
-        default="",
-        metavar="NAME",
-        help="Name of the SchedulingShard to evaluate. If omitted, the default shard is used.",
-    ),
-    click.option(
-        "--total", help="Total cluster capacity, such as cpu=64,memory=512Gi,gpu=8. Defaults to the sum of the nodes."
-    ),
-    click.option(
-        "--profile",
-        type=click.Choice(PROFILE_NAMES),
-        default="0.18",
-        help="The KAI-Scheduler version whose fair-share and reclaim rules apply.",
-    ),
-    click.option(
-        "--k-value",
-        type=float,
-        callback=require_finite,
-        default=1.0,
-        help="Weight of past usage in the fair share calculation. Requires --usage.",
-    ),
-    click.option(
-        "--usage",
-        type=click.Path(path_type=Path),
-        metavar="FILE",
-        help="File with past usage by queue (a QueueUsage document).",
-    ),
-    click.option(
-        "--quota-by-priority",
-        is_flag=True,
-        help="Satisfy queue quotas in priority order if their sum exceeds the cluster capacity.",
-    ),
-    add_output_option("wide"),
-)
-_RECLAIM = (
-    click.option(
-        "--in-quota-priority",
-        is_flag=True,
-        help="Let higher-priority queues reclaim from queues that are within their quota (KAI's queuePriorityInQuotaReclaim).",
-    ),
-    click.option(
-        "--saturation-multiplier",
-        type=float,
-        callback=require_finite,
-        default=1.0,
-        help="Multiplier for the saturation (allocation divided by fair share) of the reclaiming queue. "
-        "Higher values allow less reclaim (KAI's relcaimerSaturationMultiplier).",
-    ),
-    click.option(
-        "--forbid-take-back",
-        is_flag=True,
-        help="Prevent reclaim loops: reject a reclaim if the victims could then reclaim the same resources.",
-    ),
-)
-
-
-def add_server_options(function: _F) -> _F:
-    """Add `--server` and its credential options to a command. `parse_server_options` parses them."""
-    file = click.Path(path_type=Path)
-    decorated: Any = function
-    for option in (
-        click.option("--token-file", type=file, help="File with a bearer token for an https server."),
-        click.option("--client-key", type=file, help="Private key of the client certificate (PEM)."),
-        click.option("--client-cert", type=file, help="Client certificate for an https server (PEM)."),
-        click.option(
-            "--server-ca", type=file, help="CA certificate of an https server (PEM). Defaults to the system CAs."
-        ),
-        click.option(
-            "--server",
-            metavar="URL|SOCKET",
-            help="Query a running queue accountant (`pinfold queues serve`) instead of reading files. SOCKET is a path or "
-            "unix://PATH.",
-        ),
-    ):
-        decorated = option(decorated)
-    found: _F = decorated
-    return found
 
 
 def parse_server_options(parameters: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
@@ -311,12 +216,11 @@ def print_snapshot_warnings(snapshot: Snapshot) -> None:
     print_lines(input_lines(snapshot), err=True)
 
 
-def add_common_queue_options(
-    *, reclaim: bool = False, local_only_parameters: tuple[str, ...] = ("files",)
-) -> Callable[[_F], _F]:
-    """Add the options that all queue commands share, and pass them to the command as `context`.
+def _with_queue_context(
+    local_only_parameters: tuple[str, ...] = ("files",),
+) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    """Pass the options that all queries share to a query as `context`.
 
-    reclaim: also add the options of the reclaim rules.
     local_only_parameters: the command's own parameters that cannot be combined with --server.
     """
     if "files" in local_only_parameters:
@@ -324,7 +228,7 @@ def add_common_queue_options(
     local_only = (*local_only_parameters, "kubeconfig", "total", "profile", "k_value", "saturation_multiplier")
     local_only += ("usage", "quota_by_priority")
 
-    def decorate(function: _F) -> _F:
+    def decorate(function: Callable[..., int]) -> Callable[..., int]:
         @wraps(function)
         def call_with_queue_context(
             *args: Any,
@@ -342,7 +246,7 @@ def add_common_queue_options(
             usage: Path | None = None,
             quota_by_priority: bool = False,
             **values: Any,
-        ) -> Any:
+        ) -> int:
             address, values = parse_server_options(values)
             if address is not None:
                 _reject_local_only_options(local_only)
@@ -365,11 +269,7 @@ def add_common_queue_options(
             )
             return function(*args, context=context, **values)
 
-        decorated: Any = add_server_options(call_with_queue_context)
-        for option in reversed((*_RULES, *(_RECLAIM if reclaim else ()))):
-            decorated = option(decorated)
-        found: _F = decorated
-        return found
+        return call_with_queue_context
 
     return decorate
 
@@ -476,54 +376,8 @@ def _add_error_locations(objects: QueueObjects | None, file_name: str, read_file
     return replace(objects, problems=tuple(problems), unknown_keys=tuple(keys), warnings=tuple(warnings))
 
 
-class _LazyCommandGroup(CommandGroup):
-    """A command group that imports the `serve` command lazily, because that command loads all server modules."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return ["serve", *super().list_commands(ctx)]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name != "serve":
-            return super().get_command(ctx, cmd_name)
-        found: click.Command = importlib.import_module("pinfold.commands.queues.serve").command
-        return found
-
-
-@click.group(cls=_LazyCommandGroup)
-def command() -> None:
-    """Show queue quotas and fair shares, check resizes, and predict reclaim.
-
-    FILE contains KAI-Scheduler Queues and PodGroups, PriorityClasses, Pods and Nodes in YAML or JSON, as written by
-    `kubectl get -o yaml`. Use - for standard input. KAI's SchedulingShard and Config objects provide defaults for the
-    options. The exit status is 2 if part of the input is invalid. With --server, the commands query a running
-    accountant (`pinfold queues serve`) instead. Without FILE, they query that of the local agent.
-    See `pinfold docs queues` and `pinfold docs queue-rules`.
-
-    \b
-    Example:
-      pinfold queues status cluster.yaml
-    """
-
-
-@command.command()
-@add_common_queue_options(local_only_parameters=("files", "order", "in_quota_priority"))
-@click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
-@click.option(
-    "--order", is_flag=True, help="Show the order in which queues are scheduled, and the reason for that order."
-)
-@_RECLAIM[0]
-def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
-    """Show each queue's allocation, quota, fair share and limit.
-
-    On a terminal, the table omits columns to fit. With -o wide, or in a pipe, it is complete.
-
-    \b
-    Examples:
-      pinfold queues status cluster.yaml
-      pinfold queues status cluster.yaml --queue vision
-      pinfold queues status --server http://127.0.0.1:9558
-      kubectl get queues,podgroups,priorityclasses,pods,nodes -A -o json | pinfold queues status -
-    """
+@_with_queue_context(("files", "order", "in_quota_priority"))
+def run_status(context: QueueCommandContext, name: str | None, order: bool) -> int:
     if context.client is not None:
         path, query = ("/v1/queues", {}) if name is None else ("/v1/queue", {"name": name})
         if context.shard:
@@ -561,39 +415,10 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
     return reading.compute_exit_status(0)
 
 
-@command.command("check-resize")
-@add_common_queue_options(local_only_parameters=("strict", "scheduler_name"))
-@click.option("--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="Pod to resize.")
-@click.option(
-    "--set",
-    "sizes",
-    multiple=True,
-    metavar="CONTAINER.RESOURCE=AMOUNT",
-    help="New request for a container. Omit CONTAINER for a pod-level request.",
-)
-@click.option(
-    "--strict",
-    is_flag=True,
-    help="Reject every upsize in a queue with a finite limit or quota (KAI's blockUpsizeOnBoundedQueues).",
-)
-@click.option(
-    "--scheduler-name",
-    default=SCHEDULER_NAME,
-    help="Name of the KAI scheduler. With this option, pods of other schedulers are not checked, even if they have a pod group.",
-)
-def check_resize(
+@_with_queue_context(("strict", "scheduler_name"))
+def run_check_resize(
     context: QueueCommandContext, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str
 ) -> int:
-    """Check whether a pod's queues allow an in-place resize.
-
-    If the resize is rejected, show the queue that rejects it and exit with status 1. A queue's allocation is the sum of the
-    requests of its pods in the input. If the input has only the pod to resize, it is at least that in Queue.status.
-
-    \b
-    Examples:
-      pinfold queues check-resize cluster.yaml --pod prod/web --set main.cpu=4 --set main.memory=8Gi
-      kubectl get pod web -n prod -o json | pinfold queues check-resize - --pod prod/web --set main.cpu=4 --server http://127.0.0.1:9558
-    """
     if context.client is not None:
         wanted = _parse_resize_requests(sizes)
         question: dict[str, object] = {"pod": _add_default_namespace(name), "set": wanted}
@@ -635,24 +460,8 @@ def check_resize(
     return ParsedQueueInput(objects, snapshot, options).compute_exit_status(0 if answer.allowed else 1)
 
 
-@command.command(short_help="Show whether a job is scheduled, and which pods it evicts.")
-@add_common_queue_options(reclaim=True)
-@click.option(
-    "--job",
-    "name",
-    required=True,
-    metavar="[NAMESPACE/]PODGROUP",
-    help="Name of the pod group, its workload or one of its pods.",
-)
-def reclaim(context: QueueCommandContext, name: str) -> int:
-    """Show whether a job is scheduled in the next cycle, and which pods are evicted for it.
-
-    If the job is not scheduled, show the reason and exit with status 1.
-
-    \b
-    Examples:
-      pinfold queues reclaim cluster.yaml --job research/train-7 --in-quota-priority
-    """
+@_with_queue_context()
+def run_reclaim(context: QueueCommandContext, name: str) -> int:
     if context.client is not None:
         asked = {"job": _add_default_namespace(name), **context.encode_request_options()}
         text = context.client.post("/v1/reclaim", asked, **context.encode_output_query())
@@ -675,18 +484,8 @@ def reclaim(context: QueueCommandContext, name: str) -> int:
     return reading.compute_exit_status(0 if found.event is not None else 1)
 
 
-@command.command("simulate")
-@add_common_queue_options(reclaim=True)
-@click.option("--rounds", type=click.IntRange(1, 10_000), default=100, help="Maximum number of scheduling cycles.")
-def simulate_command(context: QueueCommandContext, rounds: int) -> int:
-    """Simulate scheduling cycles until the allocations are stable.
-
-    The exit status is 1 if jobs evict each other in an endless loop.
-
-    \b
-    Examples:
-      pinfold queues simulate cluster.yaml --in-quota-priority
-    """
+@_with_queue_context()
+def run_simulate(context: QueueCommandContext, rounds: int) -> int:
     if context.client is not None:
         text = context.client.post(
             "/v1/simulate", {"rounds": rounds, **context.encode_request_options()}, **context.encode_output_query()

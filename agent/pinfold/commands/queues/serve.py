@@ -11,9 +11,7 @@ import threading
 from pathlib import Path
 from uuid import uuid4
 
-import click
-
-from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.config.load import ConfigError, load
 from pinfold.config.resolve.ignored import find_ignored_settings
 from pinfold.config.resolve.ineffective import find_ineffective_settings
@@ -38,21 +36,7 @@ from pinfold.support.servers.loop import SWITCH_SECONDS, ServingLoop
 _log = logging.getLogger("pinfold")
 
 
-@click.command()
-@add_config_options
-@click.option("-v", "--verbose", is_flag=True, help="Enable debug logging.")
-def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
-    """Run the queue accountant.
-
-    The accountant serves the resize admission webhook, the query API, metrics and the queue page. It reads objects from
-    files or the API server, and receives node reports. All settings are in the `queues` section of the configuration.
-    Send SIGTERM to stop it. See `pinfold docs accountant`.
-
-    \b
-    Examples:
-      pinfold queues serve --set queues.objects='[/etc/pinfold/queues]'
-      pinfold queues serve --config queues.yaml
-    """
+def run_serve(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
     configure_logging(verbose=verbose)
     loaded = load(config, parse_config_overrides(flags))
     for problem in (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)):

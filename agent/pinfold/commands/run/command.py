@@ -10,40 +10,14 @@ from typing import Any
 
 import click
 
-from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.errors import AgentError
 from pinfold.support.log import configure_logging, log_event
 from pinfold.support.process.interning import disable_string_interning
 from pinfold.support.process.own_pod import TRY_WITHOUT_ROOT, own_pod_name
 
 
-@click.command()
-@add_config_options
-@click.option(
-    "--directory",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Directory for the configuration, manifests, state and sockets of a trial run. Created if it does not exist.",
-)
-@click.option(
-    "--sample",
-    is_flag=True,
-    help="With --directory, simulate a sample machine with 32 CPUs in two NUMA nodes. No process is pinned.",
-)
-@click.option(
-    "--initial-config",
-    "initial",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="The configuration file to start with instead of the main one, unless it is missing or empty. "
-    "The main file's drop-ins still apply, and a reload reads the main file.",
-)
-@click.option(
-    "--fallback-config",
-    "fallback",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="The configuration file to use if the agent cannot start with the main one. An empty fallback file is ignored.",
-)
-@click.option("-v", "--verbose", is_flag=True, help="Enable verbose logging.")
-def command(
+def run_agent(
     config: Path | None,
     flags: tuple[str, ...],
     directory: Path | None,
@@ -52,19 +26,6 @@ def command(
     fallback: Path | None,
     verbose: bool,
 ) -> int:
-    """Run the agent in the foreground.
-
-    SIGTERM stops the agent; containers stay pinned. SIGHUP reloads the configuration.
-
-    With --directory, the agent does not need root and manages only its own cgroup. The other commands find it automatically,
-    unless an installed agent is running.
-
-    \b
-    Examples:
-      pinfold run
-      pinfold run --config ./config.yaml --set state.directory=/tmp/pinfold
-      pinfold run --directory ./try --sample
-    """
     if directory is not None and initial is not None:
         raise click.UsageError("--initial-config cannot be combined with --directory; use --config")
     if sample and directory is None:
@@ -98,7 +59,7 @@ def _run_agent_with_fallback_config(
     from pinfold.config.load import DEFAULT_PATH, LoadedConfig, load
     from pinfold.startup.exit_reason import recording_failure
 
-    def run_agent(loaded: LoadedConfig) -> None:
+    def run_with(loaded: LoadedConfig) -> None:
         with recording_failure(loaded.config):
             from pinfold.startup.run import run
 
@@ -107,7 +68,7 @@ def _run_agent_with_fallback_config(
     if initial is not None and not _read_file_or_empty(initial):
         initial = None
     try:
-        run_agent(load(config, overrides, substitute=initial))
+        run_with(load(config, overrides, substitute=initial))
     except AgentError as error:
         has_started = gc.isenabled()
         if (
@@ -124,7 +85,7 @@ def _run_agent_with_fallback_config(
             why=error,
             hint=error.hint,
         )
-        run_agent(load(fallback, overrides))
+        run_with(load(fallback, overrides))
 
 
 def _read_file_or_empty(path: Path) -> bytes:

@@ -24,13 +24,13 @@ from pinfold.occupancy.annotations.admission_inputs import (
 )
 from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, encode_allocation_details
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, AllocationsEncoder
+from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.occupancy.annotations.status import (
     AgentMode,
     AgentStatus,
     ContainerPinning,
     PodPinning,
-    PodState,
     encode_agent_status,
     encode_pod_status,
 )

@@ -14,27 +14,13 @@ from typing import Any, TypeVar
 from pinfold.checkpoints.formats.state import decode_set
 from pinfold.enforcement.rules.verification import CheckedPod
 from pinfold.model.cpuset import CPUSet
+from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.support.parsing.fields import Field, FieldError
 from pinfold.support.parsing.json_text import compact
 
 SCHEMA = 1
 POD_SCHEMA = 2  # 1 lacks `verified`
 _E = TypeVar("_E", bound=StrEnum)
-
-
-class PodState(StrEnum):
-    """The pinning status of a pod. Only PINNED and DEGRADED mean that the agent has verified the pod's cgroups."""
-
-    PINNED = "Pinned"
-    DEGRADED = "Degraded"  # pinned, but to fewer resources than it requests
-    UNVERIFIED = "Unverified"  # has an allocation, but the agent cannot verify it
-    NOT_APPLIED = "NotApplied"  # the cgroup settings differ from the allocation
-    UNPLACED = "Unplaced"  # the node has too few free resources for the pod
-    NOT_PINNED = "NotPinned"  # requests exclusive CPUs, but its node does not allocate any
-    SHARED = "Shared"  # requests no exclusive resources
-    PENDING = "Pending"
-    FINISHED = "Finished"
-    UNKNOWN = "Unknown"
 
 
 class AgentMode(StrEnum):

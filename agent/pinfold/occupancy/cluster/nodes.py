@@ -16,7 +16,8 @@ from pinfold.model.quantity import Quantity
 from pinfold.model.text.plurals import format_count
 from pinfold.occupancy.annotations.admission_inputs import ADMISSION
 from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
-from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, PodState, decode_agent_status
+from pinfold.occupancy.annotations.pod_state import PodState
+from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, decode_agent_status
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
 from pinfold.occupancy.rules.values import Amounts, NodePolicies
 from pinfold.pods.formats.pods import JSONObject

@@ -16,12 +16,9 @@ from pinfold.model.text.safe_text import visible
 from pinfold.support.display.table import Cell, table_lines
 from pinfold.support.output import print_document, print_lines, print_result, terminal_width
 from pinfold.tools.kubectl.client import KubectlError, run_kubectl
+from pinfold.tools.kubectl.output_formats import COLUMNS_FORMAT, FORMATS, PLAIN_FORMATS, TEMPLATE_FORMATS
 from pinfold.tools.kubectl.rules.output import API_VERSION, NONE, TABLE_LAYOUT, OutputItem
 
-_PLAIN = ("", "table", "wide", "json", "yaml", "name")
-_TEMPLATES = ("jsonpath", "jsonpath-as-json", "jsonpath-file", "go-template", "go-template-file")
-_COLUMNS = "custom-columns"
-FORMATS = ", ".join([*_PLAIN[1:], *(f"{name}=..." for name in (_COLUMNS, *_TEMPLATES))])
 _NUMBER = re.compile(r"-?\d+", re.ASCII)
 
 
@@ -41,14 +38,14 @@ class Printer:
 
     def __post_init__(self) -> None:
         name, _, template = self.output.partition("=")
-        if self.output not in _PLAIN and not (name in (_COLUMNS, *_TEMPLATES) and template):
+        if self.output not in PLAIN_FORMATS and not (name in (COLUMNS_FORMAT, *TEMPLATE_FORMATS) and template):
             raise OutputError(f"unknown output format {self.output!r}")
-        if name == _COLUMNS and not all(all(each.partition(":")) for each in template.split(",")):
-            raise OutputError(f"{_COLUMNS}: expected HEADER:JSONPATH[,HEADER:JSONPATH...], not {template!r}")
+        if name == COLUMNS_FORMAT and not all(all(each.partition(":")) for each in template.split(",")):
+            raise OutputError(f"{COLUMNS_FORMAT}: expected HEADER:JSONPATH[,HEADER:JSONPATH...], not {template!r}")
 
     @property
     def is_table(self) -> bool:
-        return self.output in ("", "table", "wide") or self.output.startswith(_COLUMNS)
+        return self.output in ("", "table", "wide") or self.output.startswith(COLUMNS_FORMAT)
 
     def print(self, results: Sequence[OutputItem], *, wide_columns: Collection[str] = (), single: bool = False) -> None:
         """Print the results to standard output.
@@ -77,7 +74,7 @@ class Printer:
 
     def _format_table(self, results: Sequence[OutputItem], wide_columns: Collection[str]) -> Iterable[str]:
         """Return the lines of the table. Only the default table is fitted to the terminal."""
-        if self.output.startswith(_COLUMNS):
+        if self.output.startswith(COLUMNS_FORMAT):
             columns = [each.partition(":") for each in self.output.partition("=")[2].split(",")]
             headers = [header for header, _, _ in columns]
             rows = [

@@ -19,7 +19,6 @@ _KUBELET_READERS: Mapping[str, Callable[[bytes], Reading]] = {
     "memory": read_memory_checkpoint,
     "allocated-pods": read_allocated_pods,
 }
-MANAGERS = (*_KUBELET_READERS, "pinfold")
 # file name prefix -> manager; the first match wins
 _MANAGER_BY_PREFIX = {
     "cpu_manager_state": "cpu",
@@ -35,7 +34,7 @@ FILE_NAMES = tuple(_MANAGER_BY_PREFIX)
 class CheckpointView:
     """A state file prepared for display."""
 
-    manager: str  # one of MANAGERS
+    manager: str  # "pinfold", or a key of _KUBELET_READERS
     version: str
     verdict: str  # a ChecksumResult, or "newer" for a pinfold_state of a newer schema
     why: str = ""

@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 from pinfold.model.pod import CPU, MEMORY, Pod, ResourceList, maximum
 from pinfold.model.quantity import Quantity
-from pinfold.model.queue import QUEUE_LABEL
+from pinfold.model.queue import QUEUE_LABEL, SCHEDULER_NAME
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.rules.quantities import plus
 from pinfold.parts.queues.rules.resize_admission import CPUMemory, is_allocated
 from pinfold.parts.queues.rules.tree import QueueTree, ancestry
-from pinfold.parts.queues.rules.workloads import SCHEDULER_NAME, Directory, is_preemptible, pod_group_of, queue_of
+from pinfold.parts.queues.rules.workloads import Directory, is_preemptible, pod_group_of, queue_of
 from pinfold.parts.queues.values import ZERO, ClusterNode, QueueShare, ResourceQuantities
 from pinfold.policies.pods.kai import gpu_request, pod_preemptibility, resource_gpus, shared_gpu_request
 from pinfold.policies.pods.requests import SizingOptions, held_requests, pod_requests

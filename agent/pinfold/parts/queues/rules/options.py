@@ -11,7 +11,6 @@ from pinfold.errors import BadInputError
 from pinfold.parts.queues.formats.kai_settings import ACTIONS
 from pinfold.parts.queues.values import ResourceQuantities
 
-PROFILE_NAMES = ("0.18", "0.19", "main")
 HOST_ACTIONS = ("allocate", "reclaim")  # an agent moves no pod, and evicts none for a pod of the same queue
 
 

@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.model.quantity import ZERO, Quantity
-from pinfold.model.queue import POD_GROUP_ANNOTATION
+from pinfold.model.queue import POD_GROUP_ANNOTATION, SCHEDULER_NAME
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.quantities import format_together
 from pinfold.parts.queues.rules.tree import ancestry
-from pinfold.parts.queues.rules.workloads import SCHEDULER_NAME, Directory, is_preemptible, pod_group_of
+from pinfold.parts.queues.rules.workloads import Directory, is_preemptible, pod_group_of
 from pinfold.parts.queues.values import PodGroup, Queue, ResourceName
 from pinfold.policies.pods.requests import SizingOptions, aggregate_container_requests, held_requests, pod_requests
 

@@ -8,12 +8,10 @@ from functools import lru_cache
 from typing import Any, TypeAlias, TypeVar
 
 from pinfold.model.pod import Container, ContainerStatus, Pod, PodStatus, ResourceList, ResourceRequirements, maximum
-from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, Preemptibility, PriorityClass
+from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, SCHEDULER_NAME, Preemptibility, PriorityClass
 from pinfold.parts.queues.values import PodGroup, Queue, Topology
 from pinfold.policies.pods.kai import NON_PREEMPTIBLE_PRIORITY, is_queue_annotation
 from pinfold.policies.pods.requests import RESIZE_PENDING
-
-SCHEDULER_NAME = "kai-scheduler"
 
 DEFAULT_PRIORITY = 50  # used if neither the named class nor a global default exists
 GroupKey: TypeAlias = tuple[str, str]  # namespace and name of a pod group

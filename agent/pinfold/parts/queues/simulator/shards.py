@@ -11,13 +11,12 @@ from dataclasses import dataclass, field, replace
 
 from pinfold.errors import BadInputError
 from pinfold.model.pod import Pod
-from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, Preemptibility
+from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, SCHEDULER_NAME, Preemptibility
 from pinfold.model.text.plurals import join_names
 from pinfold.model.text.safe_text import visible
 from pinfold.parts.queues.formats.kai_settings import DEFAULTS_CONFIG_MAP, NODE_POOL_LABEL, Shard
 from pinfold.parts.queues.formats.queue_objects import QueueObjects, may_have_rejected
 from pinfold.parts.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, QueueOptions
-from pinfold.parts.queues.rules.workloads import SCHEDULER_NAME
 from pinfold.parts.queues.simulator.jobs import Job, first_pod_name, workload_of
 from pinfold.parts.queues.values import PodGroup
 

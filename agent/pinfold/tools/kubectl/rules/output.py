@@ -10,7 +10,8 @@ from pinfold.model.pod import CPU, MEMORY, is_hugepages
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.kubelet_texts import write_sentences
 from pinfold.model.text.plurals import format_count
-from pinfold.occupancy.annotations.status import AgentMode, ContainerPinning, PodState, encode_pinning
+from pinfold.occupancy.annotations.pod_state import PodState
+from pinfold.occupancy.annotations.status import AgentMode, ContainerPinning, encode_pinning
 from pinfold.occupancy.cluster.nodes import FleetNode
 from pinfold.support.display.table import Cell, TableLayout, format_age
 from pinfold.tools.kubectl.rules.fit import FitVerdict, NodeFit, WorkloadFit

@@ -14,7 +14,8 @@ from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sha
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import MEMORY, ContainerKind, Pod
 from pinfold.model.state import ResizeState
-from pinfold.occupancy.annotations.status import ContainerPinning, PodPinning, PodState, decode_pod_status
+from pinfold.occupancy.annotations.pod_state import PodState
+from pinfold.occupancy.annotations.status import ContainerPinning, PodPinning, decode_pod_status
 from pinfold.pods.formats.node_pods import NodePod, decode_node_pod
 from pinfold.pods.formats.pods import JSONObject, decode_pod
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests

@@ -14,7 +14,8 @@ from pinfold.errors import BadInputError
 from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from pinfold.model.pod import QOSClass
-from pinfold.occupancy.annotations.status import AgentMode, PodPinning, PodState, decode_pod_status
+from pinfold.occupancy.annotations.pod_state import PodState
+from pinfold.occupancy.annotations.status import AgentMode, PodPinning, decode_pod_status
 from pinfold.occupancy.cluster.nodes import AGENT_LABEL, AgentHealth, FleetNode
 from pinfold.pods.formats.node_pods import MIRROR, container_id
 from pinfold.pods.formats.pods import JSONObject, decode_pod

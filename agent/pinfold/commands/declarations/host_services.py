@@ -1,0 +1,47 @@
+"""The options and the help of `pinfold host-services`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from pinfold.commands.common.options import add_config_options
+
+
+@click.command()
+@add_config_options
+@click.option(
+    "--plan", "mode", flag_value="plan", default="plan", help="Show the drop-in files without writing them (default)."
+)
+@click.option("--apply", "mode", flag_value="apply", help="Write the drop-in files.")
+@click.option("--remove", "mode", flag_value="remove", help="Remove the drop-in files.")
+@click.option(
+    "--shared",
+    is_flag=True,
+    help="Also let host services use the CPUs of the current shared pool. Requires a running agent.",
+)
+@click.option(
+    "--directory",
+    type=click.Path(path_type=Path),
+    default=Path("/etc/systemd"),
+    help="The systemd configuration directory.  [default: /etc/systemd]",
+)
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+def command(**options: Any) -> int:
+    """Restrict this host's services, sessions and virtual machines to the reserved CPUs, using systemd drop-ins.
+
+    On cgroup v2, this sets AllowedCPUs= for system.slice, user.slice, machine.slice and init.scope. On cgroup v1, it sets
+    CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent, and prints
+    the commands that make its changes take effect.
+
+    \b
+    Examples:
+      pinfold host-services
+      pinfold host-services --apply
+      pinfold host-services --remove
+    """
+    from pinfold.commands.host_services import run_host_services
+
+    return run_host_services(**options)

@@ -1,0 +1,30 @@
+"""The options and the help of `pinfold pause`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from pinfold.commands.common.options import add_socket_option
+
+
+@click.command()
+@click.option(
+    "--off", is_flag=True, help="Resume allocation. After `pinfold release --apply`, this also pins all pods again."
+)
+@add_socket_option
+def command(**options: Any) -> int:
+    """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
+
+    The pause persists across agent restarts. During the pause, new pods that request exclusive CPUs do not get them: pods
+    from manifest files wait, and Kubernetes pods run in the shared pool and are reported as unplaced.
+
+    \b
+    Examples:
+      pinfold pause
+      pinfold pause --off
+    """
+    from pinfold.commands.pause import run_pause
+
+    return run_pause(**options)

@@ -1,0 +1,149 @@
+"""The options and the help of `pinfold pin` and `pinfold unpin`."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pinfold.commands.common.options import add_socket_option
+from pinfold.errors import AgentError
+
+if TYPE_CHECKING:
+    from pinfold.model.quantity import Quantity
+    from pinfold.policies.pods.cpu_preferences import CPUPreferences
+
+_MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
+_LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
+
+
+def _parse_quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
+    if text is None:
+        return None
+    from pinfold.model.cpuset import MAX_CPUS, CPUSet
+    from pinfold.model.pod import CPU, MEMORY
+    from pinfold.model.quantity import Quantity, QuantityError
+    from pinfold.model.text.plurals import format_count
+
+    if option.name == CPU and re.fullmatch(r"[0-9]+([,-][0-9]+)+", text):
+        advice = ""
+        with suppress(AgentError):
+            count = len(CPUSet.parse(text))
+            advice = f"; for {format_count(count, 'CPU')}, write {count}"
+        raise click.BadParameter(f"{text}: expected a number of CPUs, not a list of CPU IDs{advice}")
+    try:
+        amount = Quantity.parse(text)
+    except QuantityError as error:
+        raise click.BadParameter(str(error)) from error
+    if option.name == MEMORY and amount.value() < _MIN_MEMORY_BYTES:
+        raise click.BadParameter(f"{text} is less than 6Mi; use a suffix, as in 512Mi or 4Gi")
+    if option.name == CPU and amount.number > MAX_CPUS:
+        raise click.BadParameter(f"{text} is more CPUs than any machine has; for an amount of memory, use --memory")
+    if amount.number <= 0:
+        raise click.BadParameter(f"{text} is not positive")
+    return amount
+
+
+def _parse_queue(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    if text is not None and not _LABEL_VALUE.fullmatch(text):
+        raise click.BadParameter(
+            f"{text[:80]!r} is not a valid label value; use at most 63 letters, digits, '-', '_' and '.', "
+            "and begin and end with a letter or digit"
+        )
+    return text
+
+
+def _parse_preferences(
+    context: click.Context, option: click.Parameter, texts: tuple[str, ...]
+) -> CPUPreferences | None:
+    if not texts:
+        return None
+    from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError, parse_preferences
+
+    try:
+        return parse_preferences(",".join(texts))
+    except InvalidPreferenceError as error:
+        raise click.BadParameter(error.hint) from error
+
+
+_container_option = click.option(
+    "--container", is_flag=True, help="Treat NAME as a Podman or Docker container instead of a service."
+)
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--cpu",
+    metavar="COUNT",
+    callback=_parse_quantity,
+    help="Number of CPUs. An integer count is allocated as exclusive CPUs.",
+)
+@click.option(
+    "--memory",
+    metavar="SIZE",
+    callback=_parse_quantity,
+    help="Hard memory limit, such as 512Mi or 4Gi. The Static memory policy requires it, and pins that amount to NUMA nodes.",
+)
+@click.option(
+    "--queue", metavar="NAME", callback=_parse_queue, help="The queue to charge. An empty name removes the queue."
+)
+@click.option(
+    "--preemptible/--no-preemptible",
+    default=None,
+    help="Whether the workload may exceed its queue's quota, and be stopped for another queue. A new pin may not.",
+)
+@click.option(
+    "--prefer",
+    "preferences",
+    metavar="PREFERENCE,...",
+    multiple=True,
+    callback=_parse_preferences,
+    help="Which CPUs the workload must get: whole-cores, one-thread-per-core, performance-cores, efficiency-cores, one-l3-cache, "
+    "one-numa-node, numa-node=ID, or near=DEVICE (a network interface, block device or PCI address). "
+    "The list replaces the earlier one, and a "
+    "change can move a running workload. An empty list removes it.",
+)
+@_container_option
+@add_socket_option
+def pin(**options: Any) -> int:
+    """Pin the systemd service NAME to exclusive CPUs. This takes effect at the service's next start and persists across reboots.
+
+    With --container, allocate the CPUs for a Podman or Docker container, and print the --cgroup-parent option that the
+    container needs. To resize a running workload, run the command again. An option that you omit keeps its
+    value. The exit status is 1 if the request does not fit. After an error, Ctrl-C, SIGTERM or SIGHUP, all changes are
+    rolled back. If that could no longer restore the earlier allocation, an interrupted command finishes instead.
+    Requires root, cgroup v2 and systemd.
+
+    \b
+    Examples:
+      pinfold pin redis-server.service --cpu 2 && systemctl restart redis-server
+      pinfold pin redis-server.service --cpu 4 --memory 4Gi
+      pinfold pin haproxy.service --cpu 4 --prefer whole-cores,near=eth0
+      pinfold pin --container shop --cpu 2 --memory 1Gi
+    """
+    from pinfold.commands.pin.command import run_pin
+
+    return run_pin(**options)
+
+
+@click.command()
+@click.argument("name")
+@_container_option
+@add_socket_option
+def unpin(**options: Any) -> int:
+    """Undo `pinfold pin`. A running workload keeps its CPUs until you stop or restart it.
+
+    If the workload is evicted, the units that the eviction has stopped are started. The command also works if the unit
+    or the pod's manifest has been deleted.
+
+    \b
+    Examples:
+      pinfold unpin redis-server.service && systemctl restart redis-server
+      pinfold unpin --container shop
+    """
+    from pinfold.commands.pin.command import run_unpin
+
+    return run_unpin(**options)

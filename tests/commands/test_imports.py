@@ -1,0 +1,75 @@
+"""Help and completion import no command's work."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import click
+import pytest
+
+from pinfold.commands import kubectl
+from pinfold.commands.cli import cli
+
+pytestmark = pytest.mark.long(light=True)
+
+# Runs each line of standard input in a process of its own, and prints the modules that it has added to those of `pinfold --help`.
+PROGRAM = """
+import os, sys
+from pinfold.commands import cli
+
+for line in sys.stdin.read().splitlines():
+    if os.fork():
+        assert os.wait()[1] == 0, line
+        continue
+    before, (program, *words) = set(sys.modules), line.split()
+    if words[-1] == "TAB":
+        typed = " ".join([program, *words[:-1], ""])
+        os.environ.update(COMP_WORDS=typed, COMP_CWORD=str(len(words)), _PINFOLD_COMPLETE="bash_complete")
+    if program == "kubectl":
+        from pinfold.commands import kubectl as cli
+    try:
+        cli.main(words)
+    finally:
+        print(line, *set(sys.modules) - before, sep=",", file=sys.stderr)
+"""
+MAX_OWN_MODULES = 20
+
+
+def list_commands(command: click.Command, words: str) -> Iterator[str]:
+    yield words
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from list_commands(command.get_command(context, name), f"{words} {name}")
+
+
+def find_added_modules(lines: list[str]) -> dict[str, list[str]]:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PINFOLD")}
+    result = subprocess.run(
+        [sys.executable, "-c", PROGRAM],
+        input="\n".join(lines),
+        capture_output=True,
+        text=True,
+        env=environment,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    added = {line: modules for line, *modules in (each.split(",") for each in result.stderr.splitlines())}
+    assert list(added) == lines
+    return added
+
+
+def test_help_and_completion_of_every_command_import_few_modules_and_no_library():
+    lines = [f"{words} {last}" for words in list_commands(cli, "pinfold") for last in ("--help", "TAB")]
+    lines += [f"{words} --help" for words in list_commands(kubectl.cli, "kubectl")]
+    assert "pinfold queues serve TAB" in lines
+    for line, modules in find_added_modules(lines).items():
+        packages = [name.partition(".")[0] for name in modules]
+        assert set(packages) - sys.stdlib_module_names <= {"pinfold", "click"}, line
+        assert packages.count("pinfold") <= MAX_OWN_MODULES, (line, sorted(modules))
+
+
+def test_completion_of_a_command_name_imports_no_command():
+    (modules,) = find_added_modules(["pinfold TAB"]).values()
+    assert [name for name in modules if name.startswith("pinfold")] == []

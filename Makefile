@@ -55,7 +55,7 @@ test-e2e: packages ## As root: test the image and the manifests in a cluster
 test-smoke: ## Install, test and uninstall pinfold on any cluster: KUBECONFIG=FILE NODE=NAME [CHART=...] [VALUES=FILE] [PLAIN_HTTP=1]
 	@test "$(origin KUBECONFIG), $(origin NODE)" = "command line, command line" || \
 		{ echo "name the cluster and the node: make test-smoke KUBECONFIG=FILE NODE=NAME" >&2; exit 2; }
-	$(PYTHON) -m tests.e2e.smoke --kubeconfig $(KUBECONFIG) --node $(NODE) $(CHART:%=--chart %) $(VALUES:%=--values %) \
+	PYTHONPATH=agent $(PYTHON) -m tests.e2e.smoke --kubeconfig $(KUBECONFIG) --node $(NODE) $(CHART:%=--chart %) $(VALUES:%=--values %) \
 		$(if $(IS_PLAIN_HTTP),--plain-http)
 
 test-vm: packages ## As root: test the systemd unit in a virtual machine

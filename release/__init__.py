@@ -4,6 +4,7 @@ Every build imports this module first, so it rejects an old Python. It must ther
 """
 
 import sys
+from pathlib import Path
 
 OLDEST_PYTHON = (3, 11)  # as requires-python in pyproject.toml
 
@@ -12,3 +13,6 @@ if sys.version_info < OLDEST_PYTHON:
         f"pinfold needs Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]} or later, but {sys.executable} is "
         f"{sys.version.split()[0]}; build on another machine, or see docs/guides/install.md"
     )
+
+# The tools describe this checkout, and `make deb` runs them without an installed pinfold.
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "agent"))

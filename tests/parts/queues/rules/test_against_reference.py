@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import Profile, QueueOptions
-from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, reclaimable
-from pinfold.parts.queues.rules.tree import build
-from pinfold.parts.queues.values import Queue, QueueShare, ResourceQuantities
+from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, is_protected, reclaimable
+from pinfold.parts.queues.rules.tree import ancestry, build
+from pinfold.parts.queues.values import RESOURCES, Queue, QueueShare, ResourceQuantities
 from tests.parts.queues.rules.reference import reference_fair_shares, reference_reclaimable
 
 AMOUNTS = (-1.0, 0.0, 0.1, 0.3, 1.0, 2.0, 2.5, 7.0, 1e9)
@@ -106,3 +106,21 @@ def test_reclaim_matches_reference_implementation(
     assert reclaimable(shares, reclaimer, victims, chosen).allowed is reference_reclaimable(
         shares, reclaimer, victims, chosen
     )
+
+
+def test_reclaim_is_rejected_if_a_protected_victim_has_no_closer_victim_with_the_resource():
+    random, checked = Random(1), 0
+    for _ in range(1000):
+        shares, chosen = random_queue_tree(random), QueueOptions(queue_priority_in_quota_reclaim=random.random() < 0.5)
+        reclaimer = Reclaimer(random.choice(list(shares)), random_quantities(random, AMOUNTS[1:5]))
+        path = ancestry(shares, reclaimer.queue)
+        closeness = {name: sum(each in path for each in ancestry(shares, name)) for name in shares}
+        queues = random.sample(list(shares), min(3, len(shares)))
+        victims = [Victims(name, (random_quantities(random, (0.0, 0.0, 0.7, 1.3)),)) for name in queues]
+        for position, resource in enumerate(RESOURCES):
+            holders = [each for each in victims if each.resources[0][position]]
+            closest = max(holders, key=lambda each: closeness[each.queue], default=None)
+            if closest is not None and is_protected(shares, reclaimer, closest, resource, chosen):
+                checked += 1
+                assert not reclaimable(shares, reclaimer, victims, chosen).allowed
+    assert checked > 300

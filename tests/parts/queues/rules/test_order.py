@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -117,7 +115,7 @@ def test_in_quota_priority_option_puts_higher_priority_queue_first() -> None:
     assert compare(low, high, TOTAL, QueueOptions()).rule is OrderRule.UNDER_FAIR_SHARE
     order = compare(low, high, TOTAL, FLAG)
     assert (order.left_first, order.rule) == (False, OrderRule.IN_QUOTA_PRIORITY)
-    over = replace(high, job=amounts(gpu=2))
+    over = high._replace(job=amounts(gpu=2))
     assert compare(low, over, TOTAL, FLAG).rule is OrderRule.UNDER_FAIR_SHARE
 
 

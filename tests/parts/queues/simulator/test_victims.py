@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from collections import Counter
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from pinfold.parts.queues.display.text import answer_lines
 from pinfold.parts.queues.rules.options import QueueOptions
-from pinfold.parts.queues.simulator.cycle import EventKind, ask
+from pinfold.parts.queues.simulator import scenario, solver
+from pinfold.parts.queues.simulator.cycle import Cycle, EventKind, ask
 from pinfold.parts.queues.simulator.snapshot import take_snapshot
 from tests.parts.queues.build import amounts
 from tests.parts.queues.simulator.cycles import answer, job, node, play, queue, read, victims
@@ -117,3 +119,32 @@ def test_gang_starts_without_eviction_when_min_subgroups_fit():
     for name, pod in zip("xy", gang[2:], strict=True):
         pod["metadata"]["labels"] = {"kai.scheduler/subgroup-name": name}
     assert [event.kind for event in play(read(node(gpu=4), queue("a"), gang)).events] == [EventKind.ALLOCATED]
+
+
+def full_cluster_with_one_pending_job(random):
+    """Generate three departments that are close to their quotas, so that the saturation rule decides many reclaims."""
+    teams = [f"d{department}-{team}" for department in range(3) for team in range(3)]
+    queues = [queue(f"d{department}", gpu=(8, -1)) for department in range(3)]
+    queues += [queue(team, team[:2], gpu=(random.randint(2, 4), -1)) for team in teams]
+    nodes = [node(f"n{number}", gpu=4) for number in range(6)]
+    running = [job(f"r{n}", random.choice(teams[1:]), on=f"n{n % 6}", cpu=1, gpu=int(n < 24)) for n in range(30)]
+    size = random.randint(1, 2)
+    return read(queues, nodes, *running, job("new", teams[0], size, spec={"minMember": size}, gpu=random.randint(1, 2)))
+
+
+def test_search_skips_hopeless_scenarios_and_finds_the_same_victims(monkeypatch):
+    played, events = Counter(), {"": [], "t/new": []}
+
+    def count_scenario(*args):
+        played[explained] += 1
+        return scenario.play(*args)
+
+    monkeypatch.setattr(solver, "play", count_scenario)
+    for seed in range(25):
+        found = take_snapshot(full_cluster_with_one_pending_job(Random(seed)), QueueOptions())
+        for explained in events:  # every scenario of the explained job is simulated
+            cycle = Cycle(found.tree, found.jobs, found.shares, found.total, found.room, QueueOptions(), 0.0, explained)
+            events[explained].append(list(cycle.run()))
+    assert events[""] == events["t/new"]
+    assert sum(map(bool, events[""])) > 5
+    assert played[""] < 0.75 * played["t/new"]

@@ -68,6 +68,7 @@ MEGABYTE = 1_000_000  # the unit of a Queue's memory numbers
 _LARGEST = math.nextafter(MAX_AMOUNT, 0)  # a larger number is valid, and means the same
 _MAX_DEPTH = 20  # of nested Lists
 _PRESSURES = ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable")
+_PREEMPTIBILITIES = {each.value: each for each in Preemptibility}
 
 # annotations of a PodGroup
 _DELAY = "kai.scheduler/preemption-delay"
@@ -535,7 +536,6 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
         root = _require_api_version(document, POD_GROUP_API)
         spec = root.get("spec")
         metadata, preemptibility = root.get("metadata"), spec.get("preemptibility").text()
-        known = preemptibility in [each.value for each in Preemptibility]
         annotations = {
             key: each.text() for key, each in _select_map_entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
         }
@@ -543,12 +543,13 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
         subgroups = tuple(map(_decode_subgroup, spec.get("subGroups").elements()))
         grace_period = annotations.get(_STALE_SECONDS, "") or spec.get("stalenessGracePeriod").text()
         delay = duration(annotations.get(_DELAY, "") or spec.get("preemptionDelay").text()) or 0.0
+        constraint = spec.get("topologyConstraint")
         return PodGroup(
             namespace=metadata.get("namespace").text() or "default",
             name=_decode_object_name(root),
             queue=spec.get("queue").text(),
             priority_class=spec.get("priorityClassName").text(),
-            preemptibility=Preemptibility(preemptibility) if known else Preemptibility.UNSET,
+            preemptibility=_PREEMPTIBILITIES.get(preemptibility, Preemptibility.UNSET),
             min_member=least if least is not None and least >= 0 else 0 if subgroups else 1,
             created=created,
             backed_off=_find_last_failed_node_pool(root),
@@ -556,9 +557,9 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             if delay > 0
             else 0.0,
             started=parse_rfc3339_time(annotations.get(_LAST_START, "")),
-            topology=spec.get("topologyConstraint").get("topology").text(),
-            topology_level=spec.get("topologyConstraint").get("requiredTopologyLevel").text(),
-            preferred_level=spec.get("topologyConstraint").get("preferredTopologyLevel").text(),
+            topology=constraint.get("topology").text(),
+            topology_level=constraint.get("requiredTopologyLevel").text(),
+            preferred_level=constraint.get("preferredTopologyLevel").text(),
             subgroups=subgroups,
             min_subgroups=spec.get("minSubGroup").integer(),
             min_non_preemptible=spec.get("minNonPreemptible").integer(),
@@ -608,7 +609,7 @@ def _find_last_failed_node_pool(root: Field) -> str:
 
 def _select_map_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
     """Yield only the map entries with these keys. This avoids decoding other annotations, which can be large."""
-    return ((key, each) for key in keys if (each := field.get(key)).present)
+    return ((key, each) for key in keys if field.present and (each := field.get(key)).present)
 
 
 def parse_rfc3339_time(text: str) -> float | None:

@@ -381,8 +381,7 @@ def charge_shares(
     fixed: the non-preemptible part of the amounts.
     """
     for share in ancestry(shares, queue):
-        shares[share.queue.name] = replace(
-            share,
-            allocated=plus(share.allocated, amounts),
-            allocated_non_preemptible=plus(share.allocated_non_preemptible, fixed),
+        held, held_fixed = plus(share.allocated, amounts), plus(share.allocated_non_preemptible, fixed)
+        shares[share.queue.name] = QueueShare(
+            share.queue, held, held_fixed, share.request, share.usage, share.fair_share
         )

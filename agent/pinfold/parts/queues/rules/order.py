@@ -36,8 +36,7 @@ class OrderRule(StrEnum):
     CREATION_TIME = "creationTime"
 
 
-@dataclass(frozen=True, slots=True)
-class Contender:
+class Contender(NamedTuple):
     """A queue that competes to be scheduled next.
 
     job: the resources that the queue's next job requests, or zero if it has no job.
@@ -92,7 +91,7 @@ def standing(contender: Contender, total: ResourceQuantities, options: QueueOpti
     share, queue = contender.share, contender.share.queue
     held, due = plus(share.allocated, contender.job), allocatable_share(share)
     over_quota = not fits(held, queue.deserved, options.profile.tolerance)
-    uses_zero_share = any(amount > 0 and each == 0 for amount, each in zip(held, due, strict=True))
+    uses_zero_share = 0 in due and any(amount > 0 and each == 0 for amount, each in zip(held, due, strict=True))
     for victim in contender.victims:
         held = minus(held, victim)
     dominant, alone = _compute_dominant_share(held, due, total), _compute_dominant_share(share.allocated, due, total)
@@ -138,8 +137,9 @@ def _compute_dominant_share(
 ) -> float:
     """Return the dominant share: the highest ratio of allocation to share among the resources, clamped at 0."""
     dominant = 0.0
-    for amount, due, whole in zip(allocated, allocatable, cluster_capacity, strict=True):
-        basis = whole if due == UNLIMITED else due
+    for position, amount in enumerate(allocated):
+        if (basis := allocatable[position]) == UNLIMITED:
+            basis = cluster_capacity[position]
         value = amount * _NO_SHARE_FACTOR if basis == 0 else amount / basis
         if value > dominant:
             dominant = value

@@ -6,11 +6,10 @@ Source: KAI-Scheduler plugins/proportion/resource_share.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import reduce
 
 from pinfold.model.quantity import Quantity
 from pinfold.model.text.byte_sizes import format_exact_bytes
-from pinfold.parts.queues.values import RESOURCES, UNLIMITED, ZERO, QueueShare, ResourceName, ResourceQuantities
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 
 _BINARY = (("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20))
 _DECIMAL = (("GB", 10**9), ("MB", 10**6))
@@ -37,7 +36,10 @@ def plus(a: ResourceQuantities, b: ResourceQuantities) -> ResourceQuantities:
 
 def summed(amounts: Iterable[ResourceQuantities]) -> ResourceQuantities:
     """Return the sum of the amounts, added in the given order because float addition is not associative."""
-    return reduce(plus, amounts, ZERO)
+    cpu = memory = gpu = 0.0
+    for each in amounts:
+        cpu, memory, gpu = cpu + each[0], memory + each[1], gpu + each[2]
+    return ResourceQuantities(cpu, memory, gpu)
 
 
 def minus(a: ResourceQuantities, b: ResourceQuantities) -> ResourceQuantities:
@@ -99,7 +101,8 @@ def over_fair_share(share: QueueShare) -> bool:
 
     A fair share of -1 is compared as an ordinary number, and does not mean unlimited here.
     """
-    return all(fair < held for fair, held in zip(share.fair_share, share.allocated, strict=True))
+    fair, held = share.fair_share, share.allocated
+    return fair[0] < held[0] and fair[1] < held[1] and fair[2] < held[2]
 
 
 def format_amount(resource: ResourceName, amount: float, *, cpu_unit: str = "core", gpu_unit: str = "GPU") -> str:

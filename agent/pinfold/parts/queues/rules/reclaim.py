@@ -22,7 +22,7 @@ from pinfold.parts.queues.rules.derivation import QueueRule, QueueStep
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import allocatable_share, first_excess, fits, minus, plus
 from pinfold.parts.queues.rules.tree import ancestry
-from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceQuantities
+from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
 
 
 class Strategy(StrEnum):
@@ -412,6 +412,18 @@ def reclaimable(
     rejection = next((step for group in victims if (step := scenario.take(group)) is not None), None)
     rejection = rejection or scenario.out_of_bounds()
     return ReclaimResult(rejection is None, () if rejection is None else (rejection,), tuple(scenario.taken))
+
+
+def is_protected(
+    shares: QueueShares, reclaimer: Reclaimer, victim: Victims, resource: ResourceName, options: QueueOptions
+) -> bool:
+    """Return whether `reclaimable` rejects every reclaim that includes this victim, unless a closer victim holds `resource`.
+
+    A victim is closer if its queue has more ancestors in common with the reclaiming queue. Its eviction lowers the
+    saturation on the reclaiming side. In all other respects, further victims only make the checks stricter.
+    """
+    refusal = reclaimable(shares, reclaimer, (victim,), options).refusal
+    return refusal is not None and (refusal.rule is not QueueRule.SATURATION or refusal.resource is resource)
 
 
 def _get_reclaimer_share(shares: QueueShares, queue_name: str) -> QueueShare:

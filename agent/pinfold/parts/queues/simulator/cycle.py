@@ -332,7 +332,9 @@ class Cycle:
         elif action is EventKind.CONSOLIDATED:
             found = search.consolidate(work, self._get_eviction_order)
         elif action is EventKind.RECLAIMED:
-            found = search.reclaim(work, reclaimer, self._get_eviction_order())
+            found = search.reclaim(
+                work, reclaimer, self._get_eviction_order(), explains=work.job.name == self._explained
+            )
         else:
             found = search.preempt(work, self._find_lower_priority_jobs(work))
         self.shortened |= found.shortened

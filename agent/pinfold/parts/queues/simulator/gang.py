@@ -99,6 +99,8 @@ def beyond_minimum(gang: Gang, pods: Sequence[JobPod]) -> int:
 
     Returns -1 if any subgroup has too few pods, 0 if all have exactly enough, and 1 otherwise.
     """
+    if not gang.parts and not gang.name:
+        return (len(pods) > gang.least) - (len(pods) < gang.least)
     more = [len(_pods_of_subgroup(leaf, pods)) - leaf.least for leaf in gang.leaves()]
     return -1 if min(more) < 0 else int(max(more) > 0)
 

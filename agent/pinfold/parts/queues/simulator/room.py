@@ -18,7 +18,9 @@ from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
+from itertools import groupby
 from math import floor, inf
+from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
 from pinfold.parts.queues.rules.quantities import minus, plus, summed
@@ -55,6 +57,11 @@ class JobPod(NamedTuple):
         return self._replace(node=None, devices=())
 
 
+def have_exact_requests(pods: Iterable[JobPod]) -> bool:
+    """Return whether each pod needs its whole request to be free. A pod that shares a claim, or grows, may need less."""
+    return not any(pod.needs.shared_claims or pod.needs.grows_on for pod in pods)
+
+
 class Room:
     """The free capacity of each node. It is mutable; use `copy` for trial placements."""
 
@@ -78,7 +85,9 @@ class Room:
         self._extras: dict[str, Mapping[str, float]] = {name: each.extras for name, each in self._facts.items()}
         self.labels = labels or {}
         self._by_gpus = sorted((free.gpu, node) for node, free in self.free.items())
-        self._by_cpus = sorted(map(self._cpu_sort_key, self.free))
+        self._by_cpus = sorted(self._cpu_sort_key(node, free) for node, free in self.free.items())
+        # Few searches need `_by_cpus`, so it is updated on use. These nodes are still sorted by an earlier free amount.
+        self._sorted_as: dict[str, ResourceQuantities] = {}
         self._tolerance = tolerance
         # For each request that fit no node, the length of `_grown` at that time. Only nodes added later need a recheck.
         self._too_large: dict[_Size, int] = {}
@@ -99,7 +108,8 @@ class Room:
         """Return an independent copy for trial placements."""
         self.free_in_all()  # compute the sum once for all copies
         copied = copy(self)
-        copied.free, copied._by_gpus, copied._by_cpus = dict(self.free), list(self._by_gpus), list(self._by_cpus)
+        copied.free, copied._by_gpus = dict(self.free), list(self._by_gpus)
+        copied._by_cpus, copied._sorted_as = list(self._sort_by_cpus()), {}
         copied._extras = dict(self._extras)
         copied._claim_users = self._claim_users.copy()
         copied._parts, copied._has_parts = dict(self._parts), dict(self._has_parts)
@@ -134,8 +144,9 @@ class Room:
 
     def give_back(self, pod: JobPod) -> None:
         """Release the pod's resources on its node."""
-        if pod.node is not None and self.home(pod.node) in self.free:
-            self._add_free_resources(self.home(pod.node), self._count_claim_user(pod.node, pod, -1))
+        if pod.node is not None and (home := self.home(pod.node)) in self.free:
+            self._set_free_resources(home, plus(self.free[home], self._count_claim_user(pod.node, pod, -1)))
+            self._grown.append(home)
             self._update_extra_resources(pod.node, pod, 1.0)
             if devices := self._has_parts.pop((pod.node, pod.name), None):
                 self._parts[pod.node] = shared_gpus.give_back(pod.amounts.gpu, self._parts[pod.node], devices)
@@ -151,25 +162,31 @@ class Room:
         return amounts
 
     def _update_extra_resources(self, node: str, pod: JobPod, sign: float) -> None:
-        if extras := self._extras.get(node):
-            used = {name: extras[name] + sign * amount for name, amount in pod.needs.extras if name in extras}
-            self._extras[node] = {**extras, **used}
+        if before := self._extras.get(node):
+            extras = self._extras[node] = dict(before)  # copies of this room share `before`
+            for name, amount in pod.needs.extras:
+                if name in before:
+                    extras[name] = before[name] + sign * amount
 
-    def _add_free_resources(self, node: str, amounts: ResourceQuantities) -> None:
-        self._set_free_resources(node, plus(self.free[node], amounts))
-        self._grown.append(node)
+    def _cpu_sort_key(self, node: str, free: ResourceQuantities) -> tuple[bool, float, str]:
+        return self._capacity[node].gpu > 0, free.cpu, node
 
-    def _cpu_sort_key(self, node: str) -> tuple[bool, float, str]:
-        return self._capacity[node].gpu > 0, self.free[node].cpu, node
+    def _sort_by_cpus(self) -> list[tuple[bool, float, str]]:
+        """Move the nodes whose free CPUs have changed to their new places in `_by_cpus`, and return that list."""
+        while self._sorted_as:
+            node, before = self._sorted_as.popitem()
+            del self._by_cpus[bisect_left(self._by_cpus, self._cpu_sort_key(node, before))]
+            insort(self._by_cpus, self._cpu_sort_key(node, self.free[node]))
+        return self._by_cpus
 
     def _set_free_resources(self, node: str, free: ResourceQuantities) -> None:
-        del self._by_gpus[bisect_left(self._by_gpus, (self.free[node].gpu, node))]
-        del self._by_cpus[bisect_left(self._by_cpus, self._cpu_sort_key(node))]
+        before, self.free[node] = self.free[node], free
+        self._sorted_as.setdefault(node, before)
+        if free.gpu != before.gpu:
+            del self._by_gpus[bisect_left(self._by_gpus, (before.gpu, node))]
+            insort(self._by_gpus, (free.gpu, node))
         if self._free_in_all is not None:
-            self._free_in_all = plus(minus(self._free_in_all, _clamp_at_zero(self.free[node])), _clamp_at_zero(free))
-        self.free[node] = free
-        insort(self._by_gpus, (free.gpu, node))
-        insort(self._by_cpus, self._cpu_sort_key(node))
+            self._free_in_all = plus(minus(self._free_in_all, _clamp_at_zero(before)), _clamp_at_zero(free))
 
     def fits(self, pod: JobPod, node: str) -> bool:
         """Return whether the node has enough free resources for the pod and meets its requirements."""
@@ -177,8 +194,8 @@ class Room:
             return False
         if pod.needs.grows_on:
             return node == pod.needs.grows_on and not self.is_overcommitted(node)
-        for want, more in zip(pod.amounts, free, strict=True):
-            if want > 0 and want - more > self._tolerance:
+        for position, want in enumerate(pod.amounts):
+            if want > 0 and want - free[position] > self._tolerance:
                 return False
         if pod.amounts.gpu and (pod.shares or node in self._parts) and not self._has_free_gpu_devices(pod, node):
             return False
@@ -227,16 +244,29 @@ class Room:
     def node_for(self, pod: JobPod, among: Among | None = None) -> str | None:
         """Return the node that the scheduler would choose for the pod, or None if the pod fits on no node."""
         if among is not None:
-            ranked = [(rank, self._node_sort_key(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
-            return min(ranked)[1][-1] if ranked else None
+            return self._choose_node(pod, among)
         is_packed = not self.spread and not (self._parts and (pod.shares or pod.amounts.gpu))
         if not is_packed:
-            return min(self._iter_fitting_nodes(pod), key=lambda node: self._node_sort_key(pod, node), default=None)
+            return self._choose_node(pod, dict.fromkeys(self._iter_fitting_nodes(pod), 0))
         nodes = self._iter_fitting_nodes(pod)
         first = next(nodes, None)
         if first is None or self.idle is None or self.idle.fits(pod, first) or self.idle.node_for(pod) is None:
             return first
         return next((node for node in nodes if self.idle.fits(pod, node)), first)
+
+    def _choose_node(self, pod: JobPod, among: Among) -> str | None:
+        """Return the preferred one of these nodes that fits the pod. The nodes are sorted first, because `fits` is slow."""
+        keys = sorted(self._node_sort_key(pod, node, rank) for node, rank in among.items() if node in self.free)
+        for _, peers in groupby(keys, itemgetter(0)):
+            must_wait_on = None
+            for *_, node in peers:
+                if self.fits(pod, node):
+                    if self.idle is None or self.idle.fits(pod, node):
+                        return node
+                    must_wait_on = node if must_wait_on is None else must_wait_on
+            if must_wait_on is not None:
+                return must_wait_on
+        return None
 
     def _iter_fitting_nodes(self, pod: JobPod) -> Iterator[str]:
         """Yield the nodes that fit a pod, in bin-packing order."""
@@ -246,7 +276,7 @@ class Room:
             first = bisect_left(self._by_gpus, (pod.amounts.gpu - self._tolerance, ""))
             places: Sequence[tuple[float, str] | tuple[bool, float, str]] = self._by_gpus[first:]
         else:
-            least, by_cpus = pod.amounts.cpu - self._tolerance if pod.amounts.cpu > 0 else -inf, self._by_cpus
+            least, by_cpus = pod.amounts.cpu - self._tolerance if pod.amounts.cpu > 0 else -inf, self._sort_by_cpus()
             places = by_cpus[bisect_left(by_cpus, (False, least, "")) : bisect_left(by_cpus, (True, -inf, ""))]
             places = [*places, *by_cpus[bisect_left(by_cpus, (True, least, "")) :]]
         for place in places if grown is None or grown else ():
@@ -256,8 +286,11 @@ class Room:
         if not found:
             self._too_large[size] = len(self._grown)
 
-    def _node_sort_key(self, pod: JobPod, node: str) -> tuple[bool, bool, bool, float, str]:
-        """Return the sort key of a node for a pod; the smallest key is preferred."""
+    def _node_sort_key(self, pod: JobPod, node: str, rank: int) -> tuple[tuple[int, bool], bool, float, str]:
+        """Return the sort key of a node for a pod; the smallest key is preferred.
+
+        Only the first element matters more than whether the pod must wait for terminating pods.
+        """
         free, capacity, parts = self.free[node], self._capacity[node], self._parts.get(node, {})
         if pod.amounts.gpu:
             resource, left, of = "gpu", round(shared_gpus.unshared(free.gpu, parts), 6), capacity.gpu
@@ -266,8 +299,7 @@ class Room:
         joins = bool(pod.shares) and shared_gpus.fits(pod.amounts.gpu / pod.shares, 1, 0.0, parts)
         wastes_gpus = not pod.amounts.gpu and capacity.gpu > 0
         fullness = -left / (of or inf) if resource in self.spread else left
-        waits = self.idle is not None and not self.idle.fits(pod, node)
-        return not joins, waits, wastes_gpus, fullness, node
+        return (rank, not joins), wastes_gpus, fullness, node
 
     def may_hold(self, pods: Sequence[JobPod]) -> bool:
         """Run a fast, optimistic check of whether the pods fit on the nodes.
@@ -276,7 +308,8 @@ class Room:
         """
         if not self.has_in_all(pods):
             return False
-        for pod, count in Counter(pod._replace(name="", part="") for pod in pods).items():
+        sizes = {pods[0]: 1} if len(pods) == 1 else Counter(pod._replace(name="", part="") for pod in pods)
+        for pod, count in sizes.items():
             for node in self._iter_fitting_nodes(pod):
                 times = (free / want for want, free in zip(pod.amounts, self.free[node], strict=True) if want > 0)
                 count -= floor(min(times, default=count) + shared_gpus.NOISE)
@@ -350,6 +383,8 @@ class Room:
 
 def _clamp_at_zero(free: ResourceQuantities) -> ResourceQuantities:
     """Clamp a node's free resources at 0, so that an overcommitted node counts as full."""
+    if free[0] >= 0 and free[1] >= 0 and free[2] >= 0:
+        return free
     return ResourceQuantities(max(0.0, free[0]), max(0.0, free[1]), max(0.0, free[2]))
 
 

@@ -7,7 +7,6 @@ Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
 
 from __future__ import annotations
 
-from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -19,9 +18,9 @@ from pinfold.parts.queues.rules.quantities import minus, summed
 from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.simulator.gang import place
 from pinfold.parts.queues.simulator.reclaim_search import VictimPiece
-from pinfold.parts.queues.simulator.room import JobPod, Room
+from pinfold.parts.queues.simulator.room import JobPod, Room, have_exact_requests
 from pinfold.parts.queues.simulator.turns import Turns, Work
-from pinfold.parts.queues.values import ZERO, QueueShare, ResourceQuantities
+from pinfold.parts.queues.values import ZERO, QueueShare, QueueShares, ResourceQuantities
 
 # other pending jobs affect a scenario's queue order only if their queue has at most this many pending jobs
 _MAX_OTHER_JOBS = 16
@@ -77,37 +76,47 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
     before = {pod.name: room.located(pod, pod.node or "") for piece in victims for pod in piece.pods}
     for pod in before.values():
         room.give_back(pod)
-    if not room.may_hold(work.next_pods()):
+    if not room.may_hold(wanted := work.next_pods()):
         return outcome
-    shares = ChainMap(dict[str, QueueShare](), session.shares)
+    shares = session.shares.copy()
     players = {piece.job.name: session.works[piece.job.name] for piece in victims}
     players = {name: each.unplaced(before) for name, each in players.items()} | {work.job.name: work}
     for piece in victims:
         charge_shares(shares, piece.job.queue, minus(ZERO, piece.resources))
-    order = Turns(
-        (_find_other_pending_jobs(session, players) | players).values(), shares, session.total, session.options
-    )
     only_gpus = all(pod.amounts.gpu for pod in work.job.pods)
-    while players and (turn := order.next()) is not None:
-        if players.pop(turn.job.name, None) is not None:
-            among = None
-            # victims can use only the job's candidate nodes
-            if only_gpus and not all(pod.amounts.gpu for pod in turn.next_pods()):
-                among = dict.fromkeys((*session.room.with_free_gpus(), *(pod.node or "" for pod in before.values())), 0)
-            pods = _place_next_pods(turn, shares, room, among, session.options)
-            if turn is work:
-                outcome.started = pods
-                if not pods:
-                    break
-            else:
-                _record_placement(outcome, turn.job.name, pods, before)
-        order.done()
+    for turn in _iter_in_scheduling_order(session, players, shares):
+        among = None
+        # victims can use only the job's candidate nodes
+        if only_gpus and not all(pod.amounts.gpu for pod in turn.next_pods()):
+            among = dict.fromkeys((*session.room.with_free_gpus(), *(pod.node or "" for pod in before.values())), 0)
+        pods = _place_next_pods(turn, shares, room, among, session.options)
+        if turn is work:
+            outcome.started = pods
+            if not pods:
+                break
+        else:
+            _record_placement(outcome, turn.job.name, pods, before)
+            if pods and not outcome.started and have_exact_requests(wanted) and not room.may_hold(wanted):
+                break  # the victims have taken the resources back
     return outcome
+
+
+def _iter_in_scheduling_order(session: Session, players: Mapping[str, Work], shares: QueueShares) -> Iterator[Work]:
+    """Yield a scenario's jobs in scheduling order. The caller charges each job to `shares` before it asks for the next."""
+    left = {name: each for name, each in players.items() if each.job.queue in shares}
+    jobs = _find_other_pending_jobs(session, players) | left
+    order = Turns(jobs.values(), shares, session.total, session.options)
+    while len(left) > 1 and (turn := order.next()) is not None:
+        if left.pop(turn.job.name, None) is not None:
+            yield turn
+        if len(left) > 1:
+            order.done()
+    yield from left.values()
 
 
 def _place_next_pods(
     work: Work,
-    shares: ChainMap[str, QueueShare],
+    shares: dict[str, QueueShare],
     room: Room,
     candidate_nodes: Mapping[str, int] | None,
     options: QueueOptions,

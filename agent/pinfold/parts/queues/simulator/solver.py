@@ -21,6 +21,7 @@ from pinfold.parts.queues.simulator.turns import Work
 from pinfold.parts.queues.values import ZERO
 
 _Victims: TypeAlias = list[VictimPiece]
+Precheck: TypeAlias = Callable[[Sequence[JobPod], Sequence[VictimPiece]], bool]
 _Pass: TypeAlias = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Iterator[_Victims]]
 
 
@@ -28,16 +29,24 @@ class Solver:
     """A search for the victims whose eviction lets one pending job start.
 
     allows: a function that returns whether the scheduler action accepts a simulated set of evictions.
+    may_allow: a function that returns False if `allows` would reject every outcome of these victims for these pods.
+        Such a scenario is not simulated, but counts as effort.
     patience: the maximum number of victim sets to try in each search step. KAI uses a time limit instead.
     """
 
     def __init__(
-        self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], patience: int
+        self,
+        session: Session,
+        candidates: Iterator[VictimPiece],
+        allows: Callable[[Outcome], bool],
+        may_allow: Precheck | None,
+        patience: int,
     ) -> None:
         self.effort = 0  # the total number of victims in all scenarios tried
         self.gave_up = False  # a search step stopped before it had tried all scenarios
         self.ahead = ""  # a victim that was scheduled before the job and took the resources again
         self._session, self._allows, self._max_scenarios = session, allows, patience
+        self._may_allow = may_allow
         self._candidates = tee(candidates, 1)[0]  # each copy of this iterator starts at the first candidate
         self._known: dict[tuple[int, frozenset[str]], Outcome | None] = {}
 
@@ -68,7 +77,9 @@ class Solver:
         gone = {pod.name for piece in previous_victims for pod in piece.pods}
         for piece in previous_victims:
             _release_victim_resources(room, piece)
-        candidates = (each for each in copy(self._candidates) if gone.isdisjoint(pod.name for pod in each.pods))
+        candidates = copy(self._candidates)
+        if gone:
+            candidates = (each for each in candidates if gone.isdisjoint(pod.name for pod in each.pods))
         for tried, more in enumerate(chain([[]], generate_victim_sets(room, pods, candidates))):
             if tried > self._max_scenarios:
                 self.gave_up = True
@@ -81,7 +92,8 @@ class Solver:
         key = len(work.next_pods()), frozenset(pod.name for piece in victims for pod in piece.pods)
         if key not in self._known:
             self.effort += len(victims)
-            outcome = play(self._session, work, victims)
+            is_hopeless = self._may_allow is not None and not self._may_allow(work.next_pods(), victims)
+            outcome = Outcome(victims) if is_hopeless else play(self._session, work, victims)
             if outcome.ahead and not outcome.started:
                 self.ahead = self.ahead or outcome.ahead[0]
             self._known[key] = outcome if outcome.started and self._allows(outcome) else None

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Sequence
 from copy import copy
 from heapq import heapify, heappop, heappush
+from typing import NamedTuple
 
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.order import Contender, Standing, comes_first, standing
@@ -34,6 +35,12 @@ class Work:
         self.promised: tuple[str, ...] = ()  # pods in `held` that start once terminating pods have exited
         self._first: Sequence[JobPod] = ()
 
+    def __copy__(self) -> Work:
+        other = object.__new__(Work)
+        other.job, other.held, other.waiting = self.job, self.held, self.waiting
+        other.evicted, other.promised, other._first = self.evicted, self.promised, self._first
+        return other
+
     def first(self, count: int) -> Work:
         """Return a copy of the job that starts only the first `count` of its next pending pods."""
         part = copy(self)
@@ -49,6 +56,8 @@ class Work:
 
     def allocated(self) -> ResourceQuantities:
         """Return the resources of the job's pods that have actually started."""
+        if len(self.held) == 1 and not self.promised:
+            return self.held[0].amounts
         promised = set(self.promised)
         return summed(pod.amounts for pod in self.held if pod.name not in promised)
 
@@ -91,9 +100,12 @@ class Work:
 
     def without(self, pods: Iterable[JobPod]) -> Work | None:
         """Return a copy of the job without these running pods, or None if no running pods remain."""
-        left, gone = copy(self), {pod.name for pod in pods}
-        left.held = [pod for pod in self.held if pod.name not in gone]
-        return left if left.held else None
+        gone = {pod.name for pod in pods}
+        if not (held := [pod for pod in self.held if pod.name not in gone]):
+            return None
+        left = copy(self)
+        left.held = held
+        return left
 
     def now(self) -> Job:
         """Return a Job that reflects which pods are currently running, terminating and pending."""
@@ -117,14 +129,32 @@ class _JobHeapEntry:
         return other.rank < self.rank if self.last_first else self.rank < other.rank
 
 
-class _QueueHeapEntry:
-    __slots__ = ("name", "standing", "turns", "version")
+class _OrderRules(NamedTuple):
+    total: ResourceQuantities
+    options: QueueOptions
+    last_first: bool
 
-    def __init__(self, name: str, sort_key: Standing, version: int, job_order: Turns) -> None:
-        self.name, self.standing, self.version, self.turns = name, sort_key, version, job_order
+
+class _QueueHeapEntry:
+    """A queue in its parent's heap. Its sort key is computed for the first comparison, which an only child never has."""
+
+    __slots__ = ("_contender", "_enters", "_rules", "_standing", "name", "version")
+
+    def __init__(self, contender: Contender, enters: bool | None, version: int, rules: _OrderRules) -> None:
+        self.name, self.version = contender.share.queue.name, version
+        self._contender, self._enters, self._rules = contender, enters, rules
+        self._standing: Standing | None = None
+
+    def _compute_standing(self) -> Standing:
+        found = standing(self._contender, self._rules.total, self._rules.options)
+        self._standing = found if self._enters is None else found._replace(enters=self._enters)
+        return self._standing
 
     def __lt__(self, other: _QueueHeapEntry) -> bool:
-        return self.turns.precedes(self.standing, other.standing)
+        left, right = self._standing or self._compute_standing(), other._standing or other._compute_standing()
+        if self._rules.last_first:
+            left, right = right, left
+        return comes_first(left, right, self._rules.options)
 
 
 class Turns:
@@ -149,7 +179,7 @@ class Turns:
         enters: a function that returns whether a job may reclaim GPUs under `steadyFairShareReclaim`. The queue of
             such a job is ordered ahead of other queues.
         """
-        self._shares, self._total, self._options, self._last_first = shares, total, options, last_first
+        self._shares, self._rules = shares, _OrderRules(total, options, last_first)
         self._enters = enters
         self._base: Turns | None = None
         self._jobs: dict[str, list[_JobHeapEntry]] = {}  # by queue
@@ -168,9 +198,7 @@ class Turns:
         depth = {name: len(path) - place for path in paths for place, name in enumerate(path)}
         for name in sorted(depth, key=lambda each: -depth[each]):  # children before parents
             heapify(self._queues.get(name, []))
-            self._queues.setdefault(shares[name].parent, []).append(
-                _QueueHeapEntry(name, self._queue_sort_key(name), 0, self)
-            )
+            self._queues.setdefault(shares[name].parent, []).append(self._build_queue_entry(name, 0))
         heapify(self._queues.get("", []))
 
     def fork(self, counts: Callable[[str], bool] | None = None, beside: str = "") -> Turns:
@@ -179,7 +207,8 @@ class Turns:
         counts: a function that returns whether to include a queue. Excluding a queue also excludes its descendants.
         beside: the name of a queue whose ancestors must be sorted again, because some of their children are excluded.
         """
-        fork = Turns((), self._shares, self._total, self._options, last_first=self._last_first)
+        total, options, last_first = self._rules
+        fork = Turns((), self._shares, total, options, last_first=last_first)
         fork._base, fork._counts = self, counts or self._counts
         if self._base is None and self._outdated > len(self._versions) / 4:
             self._drop_outdated_entries()
@@ -192,12 +221,6 @@ class Turns:
         for turns in self._queues.values():
             turns[:] = [each for each in turns if each.version == self._get_entry_version("queue", each.name)]
             heapify(turns)
-
-    def precedes(self, left: Standing, right: Standing) -> bool:
-        """Return whether the left queue comes before the right one, in scheduling or eviction order as configured."""
-        if self._last_first:
-            left, right = right, left
-        return comes_first(left, right, self._options)
 
     def next(self, useful: Callable[[Work], bool] | None = None) -> Work | None:
         """Remove and return the next job, or None if no jobs remain. Call `done` before calling this method again.
@@ -247,7 +270,7 @@ class Turns:
     def _push_job(self, work: Work) -> None:
         version = self._get_entry_version("job", work.job.name)
         jobs = self._get_job_heap(work.job.queue)
-        heappush(jobs, _JobHeapEntry(work, version, last_first=self._last_first))
+        heappush(jobs, _JobHeapEntry(work, version, last_first=self._rules.last_first))
 
     def _reinsert_queues(self, path: Sequence[str]) -> None:
         """Reinsert the queues of a leaf-to-root path with updated sort keys."""
@@ -255,7 +278,7 @@ class Turns:
             version = self._increment_entry_version("queue", name)
             self._outdated += 1
             if self._get_job_heap(name) or self._has_valid_entry(self._get_child_queue_heap(name)):
-                turn = _QueueHeapEntry(name, self._queue_sort_key(name), version, self)
+                turn = self._build_queue_entry(name, version)
                 heappush(self._get_child_queue_heap(self._shares[name].parent), turn)
 
     def _get_entry_version(self, entry_kind: str, name: str) -> int:
@@ -294,17 +317,15 @@ class Turns:
             heappop(queue_heap)
         return bool(queue_heap)
 
-    def _queue_sort_key(self, queue_name: str) -> Standing:
+    def _build_queue_entry(self, queue_name: str, version: int) -> _QueueHeapEntry:
         share, leaf = self._shares[queue_name], queue_name
-        while not self._get_job_heap(leaf):
+        while not (jobs := self._get_job_heap(leaf)):
             if not self._has_valid_entry(below := self._get_child_queue_heap(leaf)):
-                return standing(Contender(share), self._total, self._options)
+                return _QueueHeapEntry(Contender(share), None, version, self._rules)
             leaf = below[0].name
-        if self._last_first:  # rank a queue as if its next victim were already evicted
-            victims = self._taken.get(leaf, ZERO), self._get_job_heap(leaf)[0].work.allocated()
-            return standing(Contender(share, ZERO, victims), self._total, self._options)
-        job = summed(pod.amounts for pod in self._get_job_heap(leaf)[0].work.next_pods())
-        found = standing(Contender(share, job), self._total, self._options)
-        if self._enters is None or not job.gpu:
-            return found
-        return found._replace(enters=self._enters(self._shares[leaf], job))
+        if self._rules.last_first:  # rank a queue as if its next victim were already evicted
+            victims = self._taken.get(leaf, ZERO), jobs[0].work.allocated()
+            return _QueueHeapEntry(Contender(share, ZERO, victims), None, version, self._rules)
+        job = summed(pod.amounts for pod in jobs[0].work.next_pods())
+        enters = self._enters(self._shares[leaf], job) if self._enters is not None and job.gpu else None
+        return _QueueHeapEntry(Contender(share, job), enters, version, self._rules)

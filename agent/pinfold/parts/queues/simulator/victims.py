@@ -10,14 +10,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from typing import NamedTuple
 
 from pinfold.parts.queues.rules.capacity import job_over_capacity
 from pinfold.parts.queues.rules.derivation import QueueStep
-from pinfold.parts.queues.rules.quantities import summed
-from pinfold.parts.queues.rules.reclaim import Reclaimer
+from pinfold.parts.queues.rules.quantities import minus, summed
+from pinfold.parts.queues.rules.reclaim import Reclaimer, Victims, is_protected
 from pinfold.parts.queues.rules.reclaim_decision import ReclaimDecision, decide_reclaim
+from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.simulator.reclaim_search import (
     Givers,
     ReclaimProposal,
@@ -26,14 +29,15 @@ from pinfold.parts.queues.simulator.reclaim_search import (
     grouped,
     may_stop,
 )
-from pinfold.parts.queues.simulator.room import WHOLE, JobPod, Room
+from pinfold.parts.queues.simulator.room import WHOLE, JobPod, Room, have_exact_requests
 from pinfold.parts.queues.simulator.scenario import Outcome, Session
-from pinfold.parts.queues.simulator.solver import Solver
+from pinfold.parts.queues.simulator.solver import Precheck, Solver
 from pinfold.parts.queues.simulator.turns import Turns, Work
-from pinfold.parts.queues.values import ZERO
+from pinfold.parts.queues.values import RESOURCES, ZERO
 
 _MAX_SCENARIOS, _MAX_SCENARIOS_SHORTENED = 100, 8  # per search step
 _MAX_NODES_SHORTENED = 30  # the number of nodes that a shortened search examines for each pod of the job
+_ROUNDING = 0.001  # an amount that is larger than the rounding errors and tolerances of any scenario
 
 
 class Finding(NamedTuple):
@@ -83,8 +87,11 @@ class VictimSearch:
         turns.changed(work, belongs=False)
         return self._search_victims(work, turns, pods_to_evict, is_outcome_allowed)
 
-    def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns) -> Finding:
-        """Search other queues for victims that the reclaim rules allow. Pods moved to another node do not count as reclaimed."""
+    def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns, *, explains: bool = True) -> Finding:
+        """Search other queues for victims that the reclaim rules allow. Pods moved to another node do not count as reclaimed.
+
+        explains: whether a failed search must say why it failed. If not, it skips the scenarios that cannot succeed.
+        """
         shares, options = self._session.shares, self._session.options
         givers = Givers(shares, reclaimer, options)
         rejections: list[QueueStep] = []
@@ -104,9 +111,9 @@ class VictimSearch:
         def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
             return self._next_victim_pods(victim, work) if givers.includes(victim.job.queue) else ()
 
-        found = self._search_victims(
-            work, order.fork(givers.may_give, reclaimer.queue), pods_to_evict, is_outcome_allowed
-        )
+        turns = order.fork(givers.may_give, reclaimer.queue)
+        may_allow = None if explains else _ReclaimPrecheck(self._session, reclaimer).may_allow
+        found = self._search_victims(work, turns, pods_to_evict, is_outcome_allowed, may_allow)
         if (outcome := found.outcome) is None:
             return found._replace(refusal=rejections[-1] if rejections else None)
         nodes = tuple(pod.node or "" for pod in outcome.started)
@@ -122,6 +129,8 @@ class VictimSearch:
             is_lower = victim.job.queue == work.job.queue and victim.job.priority < work.job.priority
             return self._next_victim_pods(victim, work) if is_lower else ()
 
+        if lower.fork().next() is None:
+            return Finding()
         return self._search_victims(work, lower, pods_to_evict, lambda _: True)
 
     def _next_victim_pods(self, victim: Work, pending_job: Work) -> tuple[JobPod, ...]:
@@ -134,6 +143,7 @@ class VictimSearch:
         eviction_order: Turns,
         pods_to_evict: Callable[[Work], tuple[JobPod, ...]],
         is_outcome_allowed: Callable[[Outcome], bool],
+        may_allow: Precheck | None = None,
     ) -> Finding:
         pods = work.next_pods()
         if not self._capacity_if_all_evicted.may_hold(pods):
@@ -143,6 +153,7 @@ class VictimSearch:
                 self._session,
                 self._iter_victims_in_kai_order(eviction_order.fork(), pods_to_evict),
                 is_outcome_allowed,
+                may_allow,
                 _MAX_SCENARIOS,
             )
             outcome = solver.solve(work)
@@ -154,6 +165,7 @@ class VictimSearch:
             self._session,
             self._iter_victims_node_by_node(eviction_order, pods_to_evict, pods),
             is_outcome_allowed,
+            may_allow,
             _MAX_SCENARIOS_SHORTENED,
         )
         return Finding(
@@ -221,6 +233,40 @@ class VictimSearch:
     def _capacity_if_all_evicted(self) -> Room:
         """The nodes' free capacity if all preemptible pods were evicted, which is an upper bound for any set of victims."""
         return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
+
+
+class _ReclaimPrecheck:
+    """A test of whether the reclaim rules could accept a scenario, which is much cheaper than its simulation.
+
+    If all nodes together lack two GPUs for a job, moving pods cannot help: victims with two GPUs must be evicted. The
+    scenario fails if the rules protect too many of its victims for that. The same holds for CPU and memory.
+    """
+
+    def __init__(self, session: Session, reclaimer: Reclaimer) -> None:
+        self._session, self._reclaimer = session, reclaimer
+        self._path = {share.queue.name for share in ancestry(session.shares, reclaimer.queue)}
+
+    def may_allow(self, pods: Sequence[JobPod], victims: Sequence[VictimPiece]) -> bool:
+        """Return False if the rules would reject every way to start these pods at the expense of these victims."""
+        request = summed(pod.amounts for pod in pods)
+        shortage = minus(request, self._session.room.free_in_all())
+        position = next((each for each in (2, 1, 0) if shortage[each] > _ROUNDING), None)  # GPUs are the scarcest
+        if position is None or not have_exact_requests(chain(pods, *(piece.pods for piece in victims))):
+            return True
+        shares, options, part = self._session.shares, self._session.options, replace(self._reclaimer, resources=request)
+        holders = Counter(
+            (each.job.queue, pod.amounts) for each in victims for pod in each.pods if pod.amounts[position]
+        )
+        missing, closest, protected = shortage[position], 0, list[tuple[int, float]]()
+        for (queue, amounts), count in holders.items():
+            closeness = sum(share.queue.name in self._path for share in ancestry(shares, queue))
+            if is_protected(shares, part, Victims(queue, (amounts,)), RESOURCES[position], options):
+                protected.append((closeness, count * amounts[position]))
+            else:
+                missing, closest = missing - count * amounts[position], max(closest, closeness)
+                if missing <= _ROUNDING:
+                    return True
+        return missing - sum(amount for closeness, amount in protected if closeness < closest) <= _ROUNDING
 
 
 def _group_into_eviction_units(victims: Iterable[VictimPiece], evicted: Iterable[VictimPiece]) -> list[VictimPiece]:

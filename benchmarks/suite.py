@@ -37,6 +37,7 @@ BENCHMARKS = {
     "gate_explain": "what the gate adds to a start while `pinfold explain` checks 1,000 workloads",
     "large_node": "container starts on a simulated node with 768 CPUs and 250 pods, compared with the previous release (root)",
     "devices": "pods that get their CPUs beside their devices, compared with the static kubelet (root)",
+    "commands": "every command and interface at three sizes, compared with the previous release",
     "startup": "startup CPU time in the image, compared with the previous release",
     "podresources": "PodResources over a unix socket",
     "pod_event": "CPU time of one pod event, by the number of other pods",

@@ -83,13 +83,13 @@ def _cluster(count: int) -> APIServer:
         worker = Worker(own_managers, named("db", guaranteed(str(2 + number % 30))), name=f"worker-{number:04}")
         document = worker.node({f"example.com/label-{n}": "value" for n in range(15)})
         document["status"]["images"] = images
-        objects["nodes"].append(_padded({"apiVersion": "v1", "kind": "Node", **document}, 14_000))
-        objects["noderesourcetopologies"].append(_padded(worker.topology(heartbeat), 5_000))
-        objects["pods"].append(_padded(agent_pod(worker.name), 12_000))
+        objects["nodes"].append(pad_object({"apiVersion": "v1", "kind": "Node", **document}, 14_000))
+        objects["noderesourcetopologies"].append(pad_object(worker.topology(heartbeat), 5_000))
+        objects["pods"].append(pad_object(agent_pod(worker.name), 12_000))
     return APIServer(objects)
 
 
-def _padded(document: dict[str, Any], size: int) -> dict[str, Any]:
+def pad_object(document: dict[str, Any], size: int) -> dict[str, Any]:
     """Add managedFields, whose many small objects cost the most to parse, until the JSON has about `size` bytes."""
     fields = (size - len(json.dumps(document))) // len('"f:field-000": {".": {}}, ')
     document["metadata"]["managedFields"] = _managed_fields(max(fields, 0))

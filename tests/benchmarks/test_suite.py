@@ -39,10 +39,11 @@ NEED_ROOT = (
     "systemd",
     "systemd_start",
 )
-NEED_HISTORY = ("fleet", "reclaim")  # they extract a release, and only the `real` tests of CI have the git history
+# they extract a release, and only the `real` tests of CI have the git history
+NEED_HISTORY = ("commands", "fleet", "reclaim")
 NEED_CLUSTER = ("burst", "devices", "kubelet", "placement", "resize", "threads")  # each starts a cluster
 # each takes over 30 s at its smallest size
-SLOW = ("accountant", "budget", "fleet", "pods", "queue_rules", "startup", "systemd", "systemd_start")
+SLOW = ("accountant", "budget", "commands", "fleet", "pods", "queue_rules", "startup", "systemd", "systemd_start")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 

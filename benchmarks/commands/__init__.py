@@ -1,0 +1,1 @@
+"""Every command and interface, beside the previous release. Start in bench_commands.py."""

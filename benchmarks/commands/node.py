@@ -1,0 +1,147 @@
+"""The commands and interfaces of one node."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+
+from benchmarks.commands.agent import NODE_SERVICE, Agent
+from benchmarks.commands.calls import time_grpc, time_http
+from benchmarks.commands.node_inputs import SHAPES, grow_pods, make_pod, make_pods, write_machine
+from benchmarks.commands.sides import Side
+from benchmarks.commands.timing import Plan, Result, Sample, Work
+from benchmarks.daemon.big_node import precise_cpu_ms
+from benchmarks.harness.row import Target
+from pinfold.proto.node_v1_pb2 import ExplainRequest
+from tests.harness.agents import TWO_SOCKETS
+
+_Sampler = Callable[[Agent], Sample]
+_CONFIG, _CONTROL = "--config={}/config.yaml", "--socket={}/control.sock"
+_GATHER = f"gather {_CONFIG} {_CONTROL} -o {{}}/bundle.tar.gz"
+_HALVED = ("`explain`, offline", "`config check`", "`checkpoint show`", "`doctor`")  # on the sample machine
+_FIRST_STATUS = "the agent's CPU time for the first `status`"
+_MAJOR = (
+    _FIRST_STATUS,
+    *("`status`", "`explain`", "`occupancy`", "`gather`", "`replay --check`"),
+    *("PodResources `List`", "node service `Explain`", "the agent's `/metrics`"),
+)
+
+
+def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
+    shape, chance = SHAPES[size], plan.make_random(f"node {size}")
+    machine, pods = write_machine(sides[0].home / f"machine-{size}", shape), make_pods(shape, chance)
+    grow_pods(resized := copy.deepcopy(pods), shape, chance)
+    # This pod would fit an empty NUMA node, so `explain` searches for the pods that are in its way.
+    wanted = json.dumps(make_pod("wanted", [1000 * (shape.cpus // shape.numa_nodes - 2), 2000], 1024))
+    with ExitStack() as stack:
+        agents = {}
+        for side in sides:
+            agent = agents[side.version] = Agent(side, size, machine, pods, resized, shape.waiting)
+            stack.enter_context(closing(agent))
+            (agent.directory / "wanted.json").write_text(wanted)
+        works = []
+        for name, sampler in _list_samplers(plan, wanted).items():
+            share = 0.5 if size == "small" and name in _HALVED else None
+            share = 0.25 if size != "small" and name == _FIRST_STATUS else share
+            sample = partial(_sample, agents, sampler)
+            works.append(Work(name, f"{shape.pods:,} pods", sample, share, is_minor=name not in _MAJOR))
+        yield from plan.measure(sides, works)
+
+
+def measure_rejected_pod(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
+    """Measure a pod with 100 and with 400 containers, which the sample machine rejects."""
+    if size != "medium":
+        return
+    samplers = {
+        "`explain` of a rejected pod": _command(plan, "explain --sample {}/manifests/0000.yaml", 1, "crowded"),
+        "`replay --check` of a rejected pod": partial(_replay, plan),
+    }
+    chance, fewer = plan.make_random("rejected pod"), dict[str, float]()
+    for count in (100, 400):
+        pods = [make_pod("crowded", [chance.choice((250, 1000, 1000, 2000)) for _ in range(count)], 16)]
+        with ExitStack() as stack:
+            agents = {
+                side.version: stack.enter_context(closing(Agent(side, f"crowded-{count}", TWO_SOCKETS, pods, pods, 0)))
+                for side in sides
+            }
+            works = [
+                Work(name, f"{count} containers", partial(_sample, agents, each)) for name, each in samplers.items()
+            ]
+            for result in plan.measure(sides, works):
+                median = fewer.setdefault(result.work.name, result.row.measured.p50)
+                target = Target("four times that of 100", "p50", 4 * median) if count == 400 else None
+                yield Result(result.work, replace(result.row, target=target))
+
+
+def _sample(agents: Mapping[str, Agent], sampler: _Sampler, side: Side) -> Sample:
+    agents[side.version].start()
+    return sampler(agents[side.version])
+
+
+def _list_samplers(plan: Plan, wanted: str) -> dict[str, _Sampler]:
+    command = partial(_command, plan)
+    request = ExplainRequest(manifest=wanted.encode()).SerializeToString()
+    return {
+        _FIRST_STATUS: _measure_first_status,
+        "`status`": command(f"status {_CONTROL}", shows="pinned-0000"),
+        "`explain`": command(f"explain {_CONTROL} {{}}/wanted.json", 1, "wanted"),
+        "`explain`, offline": command(f"explain {_CONFIG} {{}}/wanted.json", shows="wanted"),
+        "`config check`": command(f"config check {_CONFIG}"),
+        "`config show`": command(f"config show {_CONFIG}", shows="single-numa-node"),
+        "`config reload`": command(f"config reload {_CONTROL}"),
+        "`checkpoint show`": command("checkpoint show {}/state/pinfold_state", shows="pinned-0000"),
+        "`checkpoint verify`": command("checkpoint verify {}/state/pinfold_state"),
+        "`checkpoint repair --plan`": command(f"checkpoint repair --plan {_CONFIG}"),
+        "`doctor`": command(f"doctor {_CONFIG}", shows="pinfold can run"),
+        "`topology`": lambda agent: plan.time_command(agent.side, "pinfold", "topology", "--sysroot", agent.machine),
+        "`podresources check`": command("podresources check --socket={}/pods.sock", shows="pinned-0000"),
+        "`occupancy`": command("occupancy --socket={}/node.sock", shows="pinned-0000"),
+        "`gather`": command(_GATHER, shows="files"),
+        "`replay --check`": partial(_replay, plan),
+        "PodResources `List`": lambda agent: time_grpc(agent.directory / "pods.sock", "/v1.PodResourcesLister/List"),
+        "node service `Status`": partial(_call_node_service, "Status", b""),
+        "node service `Explain`": partial(_call_node_service, "Explain", request),
+        "node service `GetOccupancy`": partial(_call_node_service, "GetOccupancy", b""),
+        "the status page": lambda agent: time_http(agent.port, "/"),
+        "the agent's `/metrics`": lambda agent: time_http(agent.port, "/metrics"),
+        "`pause`": partial(_pause, plan),
+    }
+
+
+def _command(plan: Plan, arguments: str, status: int = 0, shows: str = "") -> _Sampler:
+    """Return the sampler of a command, in whose arguments {} stands for the agent's directory."""
+
+    def sample(agent: Agent) -> Sample:
+        words = [word.format(agent.directory) for word in arguments.split()]
+        return plan.time_command(agent.side, "pinfold", *words, status=status, shows=shows)
+
+    return sample
+
+
+def _measure_first_status(agent: Agent) -> Sample:
+    """Stop the agent afterwards, so that the next sample finds nothing that this one has computed."""
+    began = precise_cpu_ms(agent.pid)
+    agent.side.run("pinfold", "status", _CONTROL.format(agent.directory), shows="pinned-0000")
+    used = precise_cpu_ms(agent.pid) - began
+    agent.close()
+    return Sample(used)
+
+
+def _replay(plan: Plan, agent: Agent) -> Sample:
+    if not (agent.directory / "bundle.tar.gz").exists():
+        _command(plan, _GATHER)(agent)
+    return _command(plan, "replay --check {}/bundle.tar.gz")(agent)
+
+
+def _pause(plan: Plan, agent: Agent) -> Sample:
+    sample = _command(plan, f"pause {_CONTROL}")(agent)
+    _command(plan, f"pause --off {_CONTROL}")(agent)
+    return sample
+
+
+def _call_node_service(method: str, request: bytes, agent: Agent) -> Sample:
+    return time_grpc(agent.directory / "node.sock", f"{NODE_SERVICE}/{method}", request)

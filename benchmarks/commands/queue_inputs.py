@@ -1,0 +1,78 @@
+"""A seeded, full GPU cluster in which a job has to reclaim from other queues."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+from benchmarks.commands.node_inputs import Object
+
+JOB, RUNNING_POD, QUEUE = "ml/waiting", "ml/service-0-0", "team-0"
+_GPUS = 8  # of each node
+
+
+def make_cluster(nodes: int, chance: random.Random) -> list[Object]:
+    """Return queues in three levels, and nodes on which two thirds of the teams use all GPUs.
+
+    The other teams have pending jobs. `JOB` needs half a node, so it needs several victims that share one.
+    """
+    teams, departments = 3 * nodes // 2, 1 + nodes // 16
+    idle, busy = range(0, teams, 3), [team for team in range(teams) if team % 3]
+    objects: list[Object] = [
+        {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "train"}, "value": 50}
+    ]
+    for division, members, gpus, team_gpus in (("idle", idle, 2 * nodes, _GPUS), ("busy", busy, 6 * nodes, 2)):
+        objects.append(_make_queue(division, "", gpus))
+        objects += [_make_queue(f"{division}-{each}", division, gpus // departments) for each in range(departments)]
+        for place, team in enumerate(members):
+            objects.append(_make_queue(f"team-{team}", f"{division}-{place % departments}", team_gpus))
+    for number in range(nodes):
+        node, free = f"node-{number}", _GPUS
+        allocatable = {"cpu": "96", "memory": "768Gi", "nvidia.com/gpu": str(_GPUS), "pods": "110"}
+        objects.append(
+            {"apiVersion": "v1", "kind": "Node", "metadata": {"name": node}, "status": {"allocatable": allocatable}}
+        )
+        while free:
+            gpus = min(free, chance.choice((1, 1, 1, 2)))
+            pods = 2 if 2 * gpus <= free and chance.random() < 0.2 else 1
+            objects += _make_job(f"training-{number}-{free}", chance.choice(busy), node, gpus, pods)
+            free -= gpus * pods
+        objects += _make_job(f"service-{number}", chance.choice(busy), node, 0, 1)
+        for batch in range(chance.randint(6, 12)):
+            objects += _make_job(f"batch-{number}-{batch}", chance.choice(busy), node, 0, 1)
+    objects += _make_job("waiting", idle[0], "", _GPUS // 2, 1)
+    for number in range(nodes * 2 // 3):
+        team = chance.choice((*idle[1:], *busy))
+        objects += _make_job(f"pending-{number}", team, "", chance.choice((1, 2, 4)), chance.choice((1, 1, 2)))
+    return objects
+
+
+def _make_queue(name: str, parent: str, gpus: int) -> Object:
+    quotas = {"cpu": -1, "memory": -1, "gpu": gpus}
+    resources = {resource: {"quota": quota, "limit": -1, "overQuotaWeight": 1} for resource, quota in quotas.items()}
+    return {
+        "apiVersion": "scheduling.run.ai/v2",
+        "kind": "Queue",
+        "metadata": {"name": name},
+        "spec": {"parentQueue": parent, "resources": resources},
+    }
+
+
+def _make_job(name: str, team: int, node: str, gpus: int, pods: int) -> Iterator[Object]:
+    """Yield a gang and its pods, which are pending if they have no node."""
+    yield {
+        "apiVersion": "scheduling.run.ai/v2alpha2",
+        "kind": "PodGroup",
+        "metadata": {"name": name, "namespace": "ml"},
+        "spec": {"queue": f"team-{team}", "priorityClassName": "train", "minMember": pods},
+    }
+    requests = {"cpu": str(2 + 4 * gpus), "memory": f"{8 + 32 * gpus}Gi", "nvidia.com/gpu": str(gpus)}
+    containers = [{"name": "main", "resources": {"requests": requests}}]
+    for pod in (f"{name}-{number}" for number in range(pods)):
+        yield {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": pod, "namespace": "ml", "uid": pod, "annotations": {"pod-group-name": name}},
+            "spec": {"schedulerName": "kai-scheduler", "nodeName": node, "containers": containers},
+            "status": {"phase": "Running" if node else "Pending"},
+        }

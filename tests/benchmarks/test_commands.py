@@ -1,0 +1,70 @@
+"""The benchmark of the commands runs, takes turns, and notices different results. Timings are not asserted on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.commands.__main__ import main
+from benchmarks.commands.sides import Side
+from benchmarks.commands.summary import format_summary
+from benchmarks.commands.timing import Plan, Sample, Work
+from benchmarks.harness.problems import WrongResultError
+
+SIDES = [Side("new", Path(), {}), Side("old", Path(), {})]
+
+
+@pytest.mark.long
+def test_selected_work_is_measured_on_a_real_agent_and_accountant() -> None:
+    only = "first `status`|`queues reclaim`|`ListQueues`|completion of a command"
+    result = CliRunner().invoke(main, ["--quick", "--no-previous", "--only", only], catch_exceptions=False)
+    assert result.exit_code == 0, result.stderr
+    assert [line.split(" | ")[0] for line in result.stdout.splitlines()[2:]] == [
+        "| `pinfold --help`",
+        "| Completion of a command",
+        "| The agent's CPU time for the first `status`",
+        "| `queues reclaim`",
+        "| The accountant's `ListQueues`",
+    ]
+
+
+def test_sides_take_turns_at_going_first() -> None:
+    order = []
+
+    def sample(side: Side) -> Sample:
+        order.append(side.version)
+        return Sample(1.0)
+
+    list(Plan().measure(SIDES, [Work("work", "", sample)]))
+    assert order[:4] == ["new", "old", "old", "new"]
+
+
+def test_only_a_slow_side_has_a_single_sample() -> None:
+    work = Work("work", "", lambda side: Sample(45_000.0 if side.version == "old" else 12_000.0), share=0.25)
+    (result,) = Plan().measure(SIDES, [work])
+    assert result.row.reference.figure.count == 1
+    assert result.row.measured.count >= 2
+    assert result.row.met is False
+
+
+def test_different_outputs_are_a_wrong_result() -> None:
+    with pytest.raises(WrongResultError, match="reclaim, 6 nodes: the outputs differ"):
+        list(Plan().measure(SIDES, [Work("reclaim", "6 nodes", lambda side: Sample(1.0, side.version))]))
+
+
+def test_summary_has_the_largest_size_and_minor_work_that_has_become_slower() -> None:
+    def slower(side: Side) -> Sample:
+        return Sample(2.0 if side.version == "new" else 1.0)
+
+    works = [
+        Work("main", "small", lambda side: Sample(1.0)),
+        Work("main", "large", lambda side: Sample(3.0)),
+        Work("same", "large", lambda side: Sample(1.0), is_minor=True),
+        Work("slower", "small", slower, is_minor=True),
+    ]
+    assert format_summary(list(Plan().measure(SIDES, works))).splitlines()[2:] == [
+        "| Main | large | 3 ms | 3 ms |",
+        "| Slower | small | 1 ms | 2 ms |",
+    ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import json
 import sys
@@ -267,6 +268,8 @@ def _with_queue_context(
             context = QueueCommandContext(
                 (*files, *more), _parse_total_capacity(total), options, output, client, given, shard, kubeconfig, usage
             )
+            click.get_current_context().call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
+            gc.set_threshold(500_000)  # a cluster has many objects and few cycles; frequent collections cost a fifth
             return function(*args, context=context, **values)
 
         return call_with_queue_context

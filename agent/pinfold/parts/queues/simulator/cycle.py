@@ -299,7 +299,8 @@ class Cycle:
     def _run_evicting_action(self, cycle_number: int, action: EventKind) -> Iterator[SimulatedEvent]:
         """Run a consolidation, reclaim or preempt action, trying each pending job once."""
         turns = self._waiting = self._jobs_in_scheduling_order(action)
-        search = VictimSearch(self._create_scheduling_session(), self._now, self._effort)
+        session = replace(self._create_scheduling_session(), only_moves=action is EventKind.CONSOLIDATED)
+        search = VictimSearch(session, self._now, self._effort)
         failures = Failures(by_queue=action is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)

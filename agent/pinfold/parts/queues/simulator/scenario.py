@@ -7,7 +7,7 @@ Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -36,6 +36,7 @@ class Session:
     total: ResourceQuantities
     room: Room
     options: QueueOptions
+    only_moves: bool = False  # the action is consolidation, so a scenario fails as soon as it evicts a pod
 
 
 class Placement(NamedTuple):
@@ -81,6 +82,8 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
     shares = session.shares.copy()
     players = {piece.job.name: session.works[piece.job.name] for piece in victims}
     players = {name: each.unplaced(before) for name, each in players.items()} | {work.job.name: work}
+    if session.only_moves and not all(_starts_all_again(each, before) for each in players.values()):
+        return outcome
     for piece in victims:
         charge_shares(shares, piece.job.queue, minus(ZERO, piece.resources))
     only_gpus = all(pod.amounts.gpu for pod in work.job.pods)
@@ -94,11 +97,18 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
             outcome.started = pods
             if not pods:
                 break
+        elif session.only_moves and not pods:
+            return Outcome(victims)
         else:
             _record_placement(outcome, turn.job.name, pods, before)
             if pods and not outcome.started and have_exact_requests(wanted) and not room.may_hold(wanted):
                 break  # the victims have taken the resources back
     return outcome
+
+
+def _starts_all_again(work: Work, removed: Container[str]) -> bool:
+    """Return whether a job's next pods include all its removed pods. A job has only one turn in a scenario."""
+    return {pod.name for pod in work.waiting if pod.name in removed} <= {pod.name for pod in work.next_pods()}
 
 
 def _iter_in_scheduling_order(session: Session, players: Mapping[str, Work], shares: QueueShares) -> Iterator[Work]:

@@ -106,7 +106,7 @@ def _release_victim_resources(room: Room, victim: VictimPiece) -> None:
 
 
 def _nodes_of_pods(room: Room, pods: Sequence[JobPod]) -> list[str]:
-    return list(dict.fromkeys(room.home(pod.node) for pod in pods if pod.node is not None))
+    return list({room.home(pod.node): None for pod in pods if pod.node is not None})
 
 
 def _iter_single_node_victim_sets(
@@ -118,6 +118,7 @@ def _iter_single_node_victim_sets(
     runs on. That set contains all candidates so far whose jobs run on the node.
     """
     has_room = room.may_hold(pods)  # if so, only a limit can block the job
+    may_fit = has_room  # stays true, because each candidate adds room
     sizes = {pod._replace(name="") for pod in pods}
     joined: dict[str, VictimPiece] = {}  # by job
     jobs_on: dict[str, dict[str, None]] = {}
@@ -128,15 +129,16 @@ def _iter_single_node_victim_sets(
         _release_victim_resources(room, piece)
         for node in _nodes_of_pods(room, piece.pods):
             jobs_on.setdefault(node, {})[job.name] = None
-            if any(room.fits(pod, node) for pod in sizes):
+            if node not in useful and any(room.fits(pod, node) for pod in sizes):
                 useful.add(node)
         if not (has_room or useful):
             continue
         nodes = sorted(_nodes_of_pods(room, (*job.pods, *piece.pods)))
-        for names in dict.fromkeys(tuple(jobs_on[node]) for node in nodes if node in jobs_on):
+        for names, node in {tuple(jobs_on[node]): node for node in nodes if node in jobs_on}.items():
             victims = [joined[name] for name in names]
             if has_room or (
-                any(useful.intersection(_nodes_of_pods(room, each.pods)) for each in victims) and room.may_hold(pods)
+                (node in useful or any(useful.intersection(_nodes_of_pods(room, each.pods)) for each in victims))
+                and (may_fit := may_fit or room.may_hold(pods))
             ):
                 yield victims
 

@@ -16,7 +16,8 @@ Start in rules/values.py for the content of a report, and in rules/report.py for
 
 | to change | edit |
 | --- | --- |
-| what a pod is charged, or what a zone has free | rules/report.py |
+| what a pod is charged during a resize | policies/pods/charge.py, which admission uses too |
+| what a pod holds in each zone, or what a zone has free | rules/report.py |
 | when a pod has less than it was granted | rules/shortage.py |
 | a field of the report | rules/values.py, rules/report.py, formats/report.py, release/reference/report_schema.py |
 | the NodeResourceTopology object | formats/node_resource_topology.py |

@@ -9,6 +9,7 @@ kubelet or the API server, formats/ decodes what they return, and lint/ finds mi
 | the defaults of a manifest | formats/manifests.py |
 | which edits of a manifest recreate its pod | formats/fingerprints.py |
 | how sizes and resizes are read from a Kubernetes pod's status | formats/node_pods.py |
+| how soon the kubelet is polled again after a change | sources/source.py |
 | which files of the manifest directory are read | sources/manifests.py |
 | a finding about requests and limits, or about labels and annotations | lint/resources.py, lint/metadata.py |
 | the pods that a workload or a custom resource creates | formats/workloads/ |

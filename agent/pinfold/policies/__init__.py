@@ -24,6 +24,7 @@ the configuration.
 | the NUMA nodes of a resized pod, or of a pod with devices | cpumanager/node_choice.py |
 | which alignment a topology policy admits | topologymanager/merge.py |
 | which CPUs a CPU preference accepts | accepted_cpus.py; the syntax is in pods/cpu_preferences.py |
+| how many CPUs the shared pool must keep | `check_minimum_shared_pool` in allocation/scopes.py |
 | whether a pod fits the node's allocatable resources | node_fit.py |
 | the reason and the message of a rejection | rejection.py |
 | whether a resize is accepted, Deferred or Infeasible | resize/decide.py |

@@ -42,7 +42,7 @@ Pod a terminates, and the list has b and c:
 | to change | edit |
 | --- | --- |
 | when a pod that is no longer listed is released | steps/known_pods.py, wanted_pods.py, completeness.py |
-| when a rejected or unplaced pod is tried again | steps/admissions.py |
+| when and in which order a rejected or unplaced pod is tried again | steps/admissions.py |
 | what happens to a kubelet's pod that does not fit | beside_kubelet.py |
 | whether a container waits for its CPUs before it starts | start_waits.py |
 | how long a pod waits for its devices, and when it is misaligned with them | devices/ |

@@ -1,7 +1,7 @@
 """Builds the node occupancy report: each pod's allocation by NUMA zone, and the free resources.
 
 The report is built from the state and the applied policies. The daemon later overwrites the report's epoch and
-generation. To add a field, define it in `pinfold.model.occupancy`, fill it here, and encode it in
+generation. To add a field, define it in values.py, fill it here, and encode it in
 `pinfold.occupancy.formats.report`.
 """
 

@@ -20,7 +20,7 @@ An allocation takes these steps:
 | the free CPUs of these nodes, then others | static.py, `allocate` |
 | which of those CPUs | assignment.py, `take_cpus`; balance.py for `distribute-cpus-across-numa` |
 | if that splits one of several uneven cores, a second attempt | whole_cores.py |
-| a resize | growth.py |
+| a resize | division.py, or else growth.py; ../resize/draft.py chooses |
 | in a resize or with devices, which NUMA nodes | node_choice.py |
 | how many CPUs on each of those | division.py |
 | which CPUs of the other containers an init container reuses | reuse.py |

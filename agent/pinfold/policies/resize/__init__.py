@@ -5,7 +5,8 @@ Start in decide.py, which decides whether a resize is accepted, Deferred or Infe
 | to change | edit |
 | --- | --- |
 | how exclusive CPUs and pinned memory grow or shrink | pinned.py |
-| the same for a pod-level allocation, or for an init container | pod_level.py, init_containers.py |
+| which CPUs a shrinking container gives up | `ResizeDraft.shrunk` in draft.py |
+| the resize of a pod-level allocation, or of an init container | pod_level.py, init_containers.py |
 | what draws the new CPUs to some NUMA nodes | anchors.py |
 | what happens to a size that a kubelet has already granted | granted.py |
 | the amount that a waiting resize lacks | shortfall.py |

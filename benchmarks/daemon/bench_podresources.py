@@ -32,7 +32,8 @@ from benchmarks.harness.row import Reference, Row
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import MemoryBlock
 from pinfold.podresources.encoding import AnswersEncoder, encode_allocatable, encode_get
-from pinfold.podresources.server import Endpoint, PodResourcesServer
+from pinfold.podresources.endpoints import Endpoint
+from pinfold.podresources.server import PodResourcesServer
 from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess

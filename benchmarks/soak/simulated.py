@@ -33,7 +33,8 @@ from benchmarks.soak.result import Part
 from benchmarks.soak.trend import HOUR, Trend, trend
 from pinfold.checkpoints.kubelet_copies import KubeletFiles
 from pinfold.checkpoints.store import StateStore
-from pinfold.daemon.decide.state import LoopOptions, NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import LoopOptions, NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import ChangedInput, Inbox
 from pinfold.daemon.initial_state import load_saved_state

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pinfold.checkpoints.formats import state
 from pinfold.checkpoints.formats.kubelet import checksum
+from pinfold.commands import replay
 from pinfold.commands.common import pod_arguments as pod_files
 from pinfold.config import yaml_file
 from pinfold.daemon.control import server as control
@@ -18,6 +19,7 @@ from pinfold.parts.queues.accountant.server import API_LIMITS
 from pinfold.parts.queues.accountant.webhook import LARGE_REVIEW_BYTES, WEBHOOK_LIMITS
 from pinfold.parts.queues.accounting import ledger, node_report, what_if
 from pinfold.parts.queues.formats import admission_review, workload_manifests
+from pinfold.podresources import endpoints
 from pinfold.podresources import server as podresources
 from pinfold.pods.formats import manifests
 from pinfold.pods.sources import apiserver, kubelet, listed_pods, pods_api
@@ -108,6 +110,12 @@ def _files() -> list[Limit]:
         ("Size of the state file", size(state.MAX_BYTES), "The file is treated as damaged."),
         ("Size of a kubelet checkpoint file", size(checksum.MAX_BYTES), _BAD_FILE),
         ("Size of a record for `pinfold replay`", size(runner.MAX_LINE_BYTES), "The record is reported as an error."),
+        ("Size of a line for `pinfold replay`", size(replay.MAX_SKIPPED_BYTES), "The command fails."),
+        (
+            "Lines in a row that are not records, for `pinfold replay`",
+            f"{replay.MAX_OTHER_LINES:,}",
+            "The command fails.",
+        ),
     ]
 
 
@@ -134,7 +142,7 @@ def _queues() -> list[Limit]:
 
 
 def _calls() -> list[Limit]:
-    rate = podresources.KUBELET_LIMIT
+    rate = endpoints.KUBELET_LIMIT
     return [
         (
             "PodResources calls per second and client group (`podResources.qps`, `podResources.burst`)",
@@ -163,7 +171,7 @@ def _calls() -> list[Limit]:
 
 def _grpc_servers() -> str:
     servers = {
-        "PodResources, per client group": (podresources.BOUNDS, podresources.UNREAD_BYTES),
+        "PodResources, per client group": (podresources.BOUNDS, endpoints.UNREAD_BYTES),
         "Node service": (node_service.BOUNDS, node_service.UNREAD_BYTES),
         "Accountant": (queue_grpc.BOUNDS, queue_grpc.UNREAD_BYTES),
     }

@@ -10,7 +10,7 @@ import pytest
 from pinfold.commands import exec as exec_command
 from pinfold.daemon.control.client import ControlClient, ExecRequest, RemoteError
 from pinfold.daemon.control.server import ControlServer
-from pinfold.daemon.decide.state import LoopOptions
+from pinfold.daemon.decide.node_rules import LoopOptions
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.systemd.client import SystemdUnreachableError

@@ -1,6 +1,8 @@
-"""Help and completion import no command's work."""
+"""Help and completion import no command's work, and a command imports only what its run needs."""
 
+import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,6 +12,7 @@ import pytest
 
 from pinfold.commands import kubectl
 from pinfold.commands.cli import cli
+from tests.harness.agents import pod_text
 
 pytestmark = pytest.mark.long(light=True)
 
@@ -73,3 +76,32 @@ def test_help_and_completion_of_every_command_import_few_modules_and_no_library(
 def test_completion_of_a_command_name_imports_no_command():
     (modules,) = find_added_modules(["pinfold TAB"]).values()
     assert [name for name in modules if name.startswith("pinfold")] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "limit", "unneeded"),
+    [
+        ("explain --sample {pod}", 0, 275, ()),
+        ("config check --config {config}", 0, 190, ()),
+        ("doctor --config {config}", 0, 260, ()),
+        ("checkpoint show {pod}", 1, 85, ("pydantic", "yaml")),
+    ],
+)
+def test_command_imports_only_what_it_needs(tmp_path, sample_root, words, status, limit, unneeded):
+    sockets = {key: {"socket": str(tmp_path / key)} for key in ("podResources", "nodeService", "control")}
+    settings = {
+        **sockets,
+        "node": {"root": str(sample_root)},
+        "state": {"directory": str(tmp_path / "state")},
+        "sources": {"manifests": {"path": str(tmp_path)}},
+        "enforcement": {"backend": "none"},
+        "http": {"port": 0},
+    }
+    (config := tmp_path / "config.json").write_text(json.dumps(settings))
+    (pod := tmp_path / "pod.yaml").write_text(pod_text("web", "2"))
+    command = [sys.executable, "-X", "importtime", "-m", "pinfold", *words.format(pod=pod, config=config).split()]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    packages = re.findall(r"^import time:.*\| +(\w+)", result.stderr, re.MULTILINE)
+    assert result.returncode == status, result.stdout
+    assert not {"grpc", "google", "urllib3", "rich", *unneeded}.intersection(packages)
+    assert packages.count("pinfold") <= limit

@@ -22,7 +22,8 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import MemoryBlock
 from pinfold.podresources.client import PodNotFoundError, PodResourcesCallError, PodResourcesConnectError
 from pinfold.podresources.encoding import Answers, AnswersEncoder
-from pinfold.podresources.server import Endpoint, PodResourcesServer, RateLimit
+from pinfold.podresources.endpoints import Endpoint, RateLimit
+from pinfold.podresources.server import PodResourcesServer
 from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.support.servers.loop import ServingLoop

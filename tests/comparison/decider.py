@@ -14,7 +14,8 @@ from types import SimpleNamespace
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats.state import decode, encode
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.model.devices import NodeDevices
 from pinfold.model.quantity import Quantity
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims

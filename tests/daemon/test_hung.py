@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from pinfold.checkpoints.store import StateWriteError
-from pinfold.daemon.decide.state import LoopOptions
+from pinfold.daemon.decide.node_rules import LoopOptions
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import ChangedInput, Inbox
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer

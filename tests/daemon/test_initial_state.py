@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from pinfold.checkpoints.repair.plan import RepairRule
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.initial_state import describe_pending_repairs
 from pinfold.model.pod import Pod
 from pinfold.model.state import Grants

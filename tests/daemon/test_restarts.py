@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.checkpoints.store import StateWriteError
-from pinfold.daemon.decide.state import NodeRules
+from pinfold.daemon.decide.node_rules import NodeRules
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, State
 from tests.harness.agents import pod_text, running

@@ -13,7 +13,7 @@ from pinfold.checkpoints.formats.kubelet.cpu_manager import CPUVersion, write_cp
 from pinfold.checkpoints.formats.kubelet.handover import read_files, record_pods
 from pinfold.checkpoints.repair.apply import plan_repair
 from pinfold.checkpoints.repair.plan import Change
-from pinfold.daemon.decide.state import NodeRules
+from pinfold.daemon.decide.node_rules import NodeRules
 from pinfold.model.pod import Pod
 from pinfold.model.state import CPUState, Epoch, Grants, MemoryBlock, MemoryState, State
 from pinfold.policies.memorymanager.static import fresh_machine_state

@@ -15,7 +15,7 @@ from pinfold.commands.pin.pinning import pin_workload
 from pinfold.commands.pin.unpinning import unpin_workload
 from pinfold.daemon.control.client import ControlClient
 from pinfold.daemon.control.server import ControlServer
-from pinfold.daemon.decide.state import LoopOptions
+from pinfold.daemon.decide.node_rules import LoopOptions
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.store import StateStore
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.initial_state import load_saved_state
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity

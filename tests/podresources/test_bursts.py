@@ -15,7 +15,8 @@ import grpc
 import pytest
 
 from pinfold.podresources.encoding import Answers, encode_get
-from pinfold.podresources.server import BOUNDS, RATE_LIMITED, Endpoint, PodResourcesServer
+from pinfold.podresources.endpoints import Endpoint
+from pinfold.podresources.server import BOUNDS, RATE_LIMITED, PodResourcesServer
 from pinfold.podresources.values import PodView
 from pinfold.status import node_service
 from pinfold.status.node_service import NodeService

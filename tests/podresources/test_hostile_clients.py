@@ -14,7 +14,8 @@ import grpc
 import pytest
 
 from pinfold.podresources.encoding import Answers, encode_get
-from pinfold.podresources.server import BOUNDS, Endpoint, PodResourcesServer
+from pinfold.podresources.endpoints import Endpoint
+from pinfold.podresources.server import BOUNDS, PodResourcesServer
 from pinfold.podresources.values import PodView
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess

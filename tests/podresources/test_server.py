@@ -17,7 +17,8 @@ import pytest
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import MemoryBlock
 from pinfold.podresources.encoding import Answers, AnswersEncoder
-from pinfold.podresources.server import KUBELET_LIMIT, Endpoint, PodResourcesServer, RateLimit
+from pinfold.podresources.endpoints import KUBELET_LIMIT, Endpoint, RateLimit
+from pinfold.podresources.server import PodResourcesServer
 from pinfold.podresources.values import ContainerView, PodResourcesView, PodView
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.proto import podresources_v1alpha1_pb2 as v1alpha1
@@ -230,7 +231,8 @@ import sys, time
 from pathlib import Path
 from pinfold.podresources.encoding import Answers
 from pinfold.support.servers.loop import ServingLoop
-from pinfold.podresources.server import Endpoint, PodResourcesServer
+from pinfold.podresources.server import PodResourcesServer
+from pinfold.podresources.endpoints import Endpoint
 from pinfold.support.servers.sockets import SocketAccess
 with ServingLoop() as loop:
     PodResourcesServer(loop, [Endpoint(SocketAccess(Path(sys.argv[1])))]).start(Answers())

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.podresources.server import RateLimit, TokenBucket
+from pinfold.podresources.endpoints import RateLimit
+from pinfold.podresources.server import TokenBucket
 
 
 class Clock:

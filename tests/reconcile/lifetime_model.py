@@ -28,7 +28,8 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.checkpoints.formats.state import decode, encode
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.enforcement.target import compute_cgroup_intents
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet, node_ids, union

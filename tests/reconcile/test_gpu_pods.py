@@ -9,7 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.explain.display.explanation import explain_each
 from pinfold.model.accelerators import is_accelerator
 from pinfold.model.cpuset import CPUSet

@@ -1,9 +1,11 @@
-"""A file above its size limit is rejected before it is read."""
+"""A file above its size limit is rejected before it is read, and an endless input before it fills the memory."""
 
 from __future__ import annotations
 
 import io
 import re
+import subprocess
+import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from pinfold.errors import AgentError
 from pinfold.parts.queues.accountant import object_files
 from pinfold.pods.sources.manifests import ManifestDirectory
 from pinfold.support.parsing import documents
+from pinfold.support.servers.tls import ServerTLS
 from tests.harness.agents import pod_text
 
 
@@ -72,3 +75,28 @@ def test_stream_without_a_size_is_rejected_at_the_limit(monkeypatch):
     monkeypatch.setattr(object_files, "MAX_FILE_BYTES", 10)
     with pytest.raises(object_files.ObjectFileError, match="standard input: is larger than 10 bytes"):
         object_files.read_text(io.BytesIO(b" " * 11), "standard input")
+
+
+@pytest.mark.long(light=True)
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("pinfold queues status /dev/zero", "/dev/zero:1: file contains NUL characters"),
+        ("yes | pinfold queues status -", "standard input: is too large: out of memory after"),
+        ("pinfold replay /dev/zero", "/dev/zero: a line is longer than 256 MiB"),
+        ("yes | pinfold replay -", "more than 10000 lines in a row are not records"),
+        ("pinfold run --config absent.yaml --initial-config /dev/zero", "/dev/zero:1: file is larger than 1 MiB"),
+    ],
+)
+def test_endless_input_is_refused_within_little_memory(tmp_path, command, message):
+    script = "ulimit -v 400000; " + command.replace("pinfold", 'timeout 120 "$0" -m pinfold')
+    result = subprocess.run(
+        ["sh", "-c", script, sys.executable], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 2, result.stderr
+    assert message in result.stderr
+
+
+def test_endless_certificate_is_refused():
+    with pytest.raises(AgentError, match="not a regular file"):
+        ServerTLS(Path("/dev/zero"), Path("/dev/zero"), None).context()

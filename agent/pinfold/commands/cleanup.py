@@ -45,6 +45,7 @@ from pinfold.support.kube.client import HTTPClient
 from pinfold.support.kube.paged_list import Object
 from pinfold.support.output import print_line
 from pinfold.support.process.own_pod import own_pod_name
+from pinfold.support.progress import report_progress
 from pinfold.support.servers.sockets import check_sockets_not_in_use
 from pinfold.tools.installation.host import Host, delete
 from pinfold.tools.installation.unpin import unpin_node
@@ -231,6 +232,7 @@ def _require_agent_uninstalled(server: HTTPClient) -> None:
 def run_wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
     values = load(config, parse_config_overrides(flags)).config
     server = HTTPClient(resolve_apiserver_connection(values))
+    report_progress("waiting for the nodes")
     deadline = time.monotonic() + timeout
     while True:
         try:

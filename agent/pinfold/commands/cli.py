@@ -18,6 +18,7 @@ from pinfold.commands.common.group import CommandGroup
 from pinfold.errors import AgentError
 from pinfold.support.display.terminal_text import labelled
 from pinfold.support.output import format_hint, print_line, print_lines
+from pinfold.support.progress import show_progress
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -165,7 +166,8 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
         stdout.reconfigure(errors="backslashreplace")
     try:
         color = False if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" else None
-        result = command.main(args=args, prog_name=program, standalone_mode=False, color=color)
+        with show_progress():
+            result = command.main(args=args, prog_name=program, standalone_mode=False, color=color)
     except click.ClickException as error:
         _print_usage_error(error)
         sys.exit(2)
@@ -180,6 +182,9 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
         _print_error(
             AgentError(f"{error.filename}: {error.strerror}", hint="check the path, its permissions and free space")
         )
+        sys.exit(AgentError.exit_status)
+    except MemoryError:
+        _print_error(AgentError("out of memory", hint="use a smaller input, or raise the memory limit of this command"))
         sys.exit(AgentError.exit_status)
     except SystemExit:
         if sys.stdout is not stdout:  # click replaces sys.stdout on EPIPE, for example when piped into `head`

@@ -25,6 +25,7 @@ from pinfold.parts.queues.formats.queue_objects import decode_node
 from pinfold.pods.formats.workloads.pod_templates import DecodedTemplateFile
 from pinfold.support.output import print_line
 from pinfold.support.parsing.go_durations import duration
+from pinfold.support.progress import report_progress
 from pinfold.tools.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
 from pinfold.tools.kubectl.printer import Printer
 from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
@@ -167,6 +168,7 @@ def run_fit(
     listed = [decode_node(each) for each in session.kubectl.list(NODES, label_selector=selector)]
     fleet = session.fetch_fleet()
     candidates = [(node, fleet.get_node(node.name)) for node in listed]
+    report_progress(f"checking {len(candidates)} nodes")
     fits = [evaluate_workload_fit(workload, candidates) for workload in workloads]
     printer.print(
         [
@@ -191,6 +193,7 @@ def run_wait(session: Session, names: tuple[str, ...], selector: str, resource: 
     deadline = time.monotonic() + seconds
     names = _parse_pod_names(names, selector)
     namespace = session.namespace or session.kubectl.namespace
+    report_progress("waiting until the pods are pinned")
     obstacles = PodWaiter(
         kubectl=session.kubectl,
         namespace=namespace,

@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.direct_access import read_state
@@ -33,23 +34,18 @@ from pinfold.config.resolve.sources import probe_sources
 from pinfold.config.resolve.whole_cores import find_unreserved_siblings
 from pinfold.config.schema import Config, EnforcementSection
 from pinfold.daemon.decide.rules import read_machine
-from pinfold.daemon.enforce.sandbox_updater import list_sandboxed_containers
-from pinfold.daemon.pins.confined_units import read_confined_units
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.cgroups import realtime
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.enforcement.cgroups.kubepods import locate_kubepods
 from pinfold.enforcement.rules.systemd_units import exec_slice
-from pinfold.enforcement.runtime.cri import CRIClient
 from pinfold.errors import AgentError
-from pinfold.explain.snapshot import AdmissionSnapshot
 from pinfold.isolation.settings import HostSettings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import DeviceNodes
 from pinfold.model.state import EMPTY_STATE
 from pinfold.model.status_keys import NRIEntry, Status
 from pinfold.model.text.plurals import format_count
-from pinfold.occupancy.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from pinfold.policies.managers import Managers, start, why_nothing_is_pinned
 from pinfold.policies.pods.required_plugins import find_pods_that_do_not_wait
 from pinfold.policies.pods.source_kinds import source_traits
@@ -64,29 +60,25 @@ from pinfold.startup.other_managers import find_misdirected_exporters
 from pinfold.startup.preflight import check_nri_support, is_start_gate_enabled
 from pinfold.support.display.table import Tone, toned
 from pinfold.support.display.terminal_text import labelled
-from pinfold.support.kube.client import StatusError
 from pinfold.support.output import print_result
 from pinfold.support.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
+from pinfold.support.progress import report_progress
 from pinfold.tools.doctor import node_requirements as doctor_checks
 from pinfold.tools.doctor.agent_health import NOT_RUNNING, find_agent_processes, probe_agent
 from pinfold.tools.doctor.config_findings import Impact, check_config, describe_sources
 from pinfold.tools.doctor.kubelet_dependents import is_kata_running
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.tools.doctor.reboot import check_reboot
-from pinfold.tools.doctor.resource_claims import check_claimable_devices
 from pinfold.tools.doctor.runtime import DOCKER_HINT, check_container_runtime, uses_docker_engine
 from pinfold.tools.doctor.sockets import check_socket_groups
-from pinfold.tools.doctor.tokens import (
-    check_needless_tokens,
-    check_token_setup,
-    describe_token_source,
-    read_token_setup,
-)
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.files import is_capture
 from pinfold.topology.sysfs.reader import read_topology
 
-_GetNode = Callable[[], AdmissionSnapshot | AgentError]
+if TYPE_CHECKING:
+    from pinfold.explain.snapshot import AdmissionSnapshot
+
+_GetNode = Callable[[], "AdmissionSnapshot | AgentError"]
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
 
 
@@ -121,7 +113,9 @@ def run_checks(loaded: LoadedConfig) -> list[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
     config = loaded.config
     kubelet = discover_kubelet(config)
+    report_progress("waiting for the agent")
     agent = probe_agent(loaded)
+    report_progress("checking the node")
     get_node = cache(agent.decode_node)  # only some configurations need it
     node_findings = list(_check_node(loaded, kubelet, get_node))
     # An error that a check of the node has met too is listed once, under the name of that check.
@@ -192,6 +186,8 @@ def _check_node(loaded: LoadedConfig, kubelet: Kubelet, get_node: _GetNode) -> I
         yield _diagnose_pod_source(name, fault, kubelet)
     yield from _check_devices(config, kubelet, get_node)
     if config.devicePlugin is not None:
+        from pinfold.tools.doctor.tokens import check_needless_tokens
+
         yield from check_needless_tokens(get_node())
     state = Path(config.state.directory)
     if not is_simulated:
@@ -258,6 +254,8 @@ def _check_devices(config: Config, kubelet: Kubelet, get_node: _GetNode) -> Iter
         local = [f"{len(masks)} {name}" for name, masks in allocatable.items() if any(masks)]
         yield CheckResult("devices", Severity.OK, f"NUMA-local devices: {', '.join(local) or 'none'}")
     yield from _check_alignment(config, kubelet, get_node, allocatable)
+    from pinfold.tools.doctor.resource_claims import check_claimable_devices
+
     yield from check_claimable_devices(config, read_machine(config))
 
 
@@ -273,6 +271,8 @@ def _check_alignment(
     warnings = [CheckResult("devices", Severity.WARNING, str(problem), problem.hint) for problem in problems]
     summary = "each device resource is on one NUMA node, so the device plugin is not needed"
     if local and (has_plugin or needs_device_plugin(allocatable)):
+        from pinfold.tools.doctor.tokens import check_token_setup, describe_token_source, read_token_setup
+
         setup = read_token_setup(config, get_node(), local)
         warnings += check_token_setup(setup, has_plugin=has_plugin)
         if not warnings:
@@ -297,6 +297,9 @@ def _check_sandboxes(config: Config, root: Path) -> Iterator[CheckResult]:
     section = config.enforcement
     count = None  # unknown
     if section.runtimeEndpoint:
+        from pinfold.daemon.enforce.sandbox_updater import list_sandboxed_containers
+        from pinfold.enforcement.runtime.cri import CRIClient
+
         with suppress(AgentError), closing(CRIClient(section.runtimeEndpoint, timeout_seconds=3.0)) as client:
             count = len(list_sandboxed_containers(client, section.sandboxedHandlers))
     if not count and not is_kata_running(root / "proc"):
@@ -347,6 +350,8 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Ite
         and reports.nodeResourceTopology
         and not reports.sparseNUMAIds
     ):
+        from pinfold.occupancy.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
+
         try:
             check_numa_layout(machine.numa_nodes, managers.topology.name)
         except SparseNUMAIdsError as reason:
@@ -422,6 +427,8 @@ def _check_reboot(config: Config, node: AdmissionSnapshot | AgentError, nri: NRI
 def _check_host_units(config: Config) -> Iterator[CheckResult]:
     """Check the CPU settings of the host's units against the saved allocations, so that no agent is needed."""
     directory, state = Path(config.state.directory), EMPTY_STATE
+    from pinfold.daemon.pins.confined_units import read_confined_units
+
     try:
         confinements, units = read_confined_units(config, asks_systemd=True)
         if os.path.lexists(directory / NAME) and ModeFile(directory / file_names.MODE).mode is not Mode.RELEASED:
@@ -438,6 +445,8 @@ def _check_host_units(config: Config) -> Iterator[CheckResult]:
 def _diagnose_pod_source(name: str, error: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if error is None:
         return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
+    from pinfold.support.kube.client import StatusError
+
     if source_traits(name).is_kubelet_list and not kubelet.is_running and not isinstance(error, StatusError):
         text = f"{name}: the kubelet is not running; pinfold will wait for it ({error})"
         return CheckResult("source", Severity.WARNING, text, error.hint)

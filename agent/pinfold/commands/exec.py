@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.daemon.control.client import (
     FINISHED,
     PREPARE,
@@ -36,6 +37,7 @@ RETRY_SECONDS = 0.5
 
 
 def run_exec(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
+    run_until_stopped()
     argv = cmd[1:] if cmd[0] == "--" else cmd  # click keeps "--" because option parsing stops at POD
     container = "" if container == "--" else container
     if not argv:

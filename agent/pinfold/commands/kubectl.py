@@ -135,7 +135,7 @@ def cli(context: click.Context) -> None:
 @_add_output_options
 @_add_global_options
 @click.pass_obj
-def nodes(flags: _GlobalFlags, **options: Any) -> None:
+def nodes(flags: _GlobalFlags, /, **options: Any) -> None:
     """Show each node's agent health, policies, and free exclusive CPUs and memory by NUMA node.
 
     POLICY shows the CPU, memory and topology manager policies. FREE-CPUS 0:6,1:8 means that a pod can get 6 exclusive CPUs on
@@ -167,7 +167,7 @@ def nodes(flags: _GlobalFlags, **options: Any) -> None:
 @_add_output_options
 @_add_global_options
 @click.pass_obj
-def pods(flags: _GlobalFlags, **options: Any) -> None:
+def pods(flags: _GlobalFlags, /, **options: Any) -> None:
     """Show the CPUs and NUMA nodes of pinned pods, and why other pods are not pinned.
 
     Pinned means that the agent has verified the cgroups of the pod's running containers.
@@ -188,7 +188,7 @@ def pods(flags: _GlobalFlags, **options: Any) -> None:
 @_add_output_options
 @_add_global_options
 @click.pass_obj
-def fit(flags: _GlobalFlags, **options: Any) -> int:
+def fit(flags: _GlobalFlags, /, **options: Any) -> int:
     """Show which nodes can pin a workload now, and why the others cannot.
 
     FILE contains Pods, or workloads such as Deployments, Jobs and RayClusters. Each pod template is
@@ -220,7 +220,7 @@ def fit(flags: _GlobalFlags, **options: Any) -> int:
 )
 @_add_global_options
 @click.pass_obj
-def wait(flags: _GlobalFlags, **options: Any) -> None:
+def wait(flags: _GlobalFlags, /, **options: Any) -> None:
     """Wait until pods are pinned at the sizes in their specs, for example after a resize.
 
     The exit status is 0 only if the kubelet has applied those sizes, and the agents have verified the running containers in

@@ -17,6 +17,7 @@ from google.protobuf.json_format import MessageToDict
 
 from pinfold.client import Connection, connect, get_occupancy, watch_occupancy
 from pinfold.client.channel import TIMEOUT_SECONDS
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
 from pinfold.errors import AgentError
 from pinfold.model.problems import Problem, select_for_pods
@@ -86,6 +87,8 @@ def run_occupancy(
     output: str,
     watch: bool,
 ) -> None:
+    if watch:
+        run_until_stopped()
     selected = _PodFilter([*pods, *read_pod_names(files)], namespace, queue)
     with connect(socket) as node:
         try:

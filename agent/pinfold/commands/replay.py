@@ -5,18 +5,23 @@ from __future__ import annotations
 import gzip
 import io
 import json
-import sys
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, cast
 
 from pinfold.errors import BadInputError
+from pinfold.model.text.byte_sizes import format_size
 from pinfold.model.text.plurals import format_count
-from pinfold.support.output import print_document, print_line
+from pinfold.support.output import open_standard_input, print_document, print_line
+from pinfold.support.progress import report_progress
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import MAX_LINE_BYTES, Context, answers
 from pinfold.tools.support_bundle.archive import is_support_archive, open_decision_log
+
+# Beyond these limits, the input is of another kind, and may never end.
+MAX_SKIPPED_BYTES = 256 << 20
+MAX_OTHER_LINES = 10_000
 
 
 def _read_record_lines(name: str) -> Iterator[str]:
@@ -25,10 +30,17 @@ def _read_record_lines(name: str) -> Iterator[str]:
     try:
         with _open_record_file(path) as stream:
             text = io.TextIOWrapper(stream, encoding="utf-8", errors="surrogateescape")
+            other_lines = 0
             while line := text.readline(MAX_LINE_BYTES + 1):
+                other_lines = 0 if line.lstrip().startswith("{") else other_lines + 1
+                if other_lines > MAX_OTHER_LINES:
+                    raise OSError(f"more than {MAX_OTHER_LINES} lines in a row are not records")
                 yield line
+                skipped = 0
                 while line and not line.endswith("\n"):  # skip the rest of a record that is too long
                     line = text.readline(MAX_LINE_BYTES)
+                    if (skipped := skipped + len(line)) > MAX_SKIPPED_BYTES:
+                        raise OSError(f"a line is longer than {format_size(MAX_SKIPPED_BYTES)}")
     except (OSError, EOFError, zlib.error) as error:
         raise BadInputError(
             f"{path}: {error}", hint="specify a JSON Lines file (plain or .gz), or - for standard input"
@@ -37,7 +49,7 @@ def _read_record_lines(name: str) -> Iterator[str]:
 
 def _open_record_file(path: Path) -> BinaryIO:
     if str(path) == "-":
-        return sys.stdin.buffer
+        return open_standard_input()
     if is_support_archive(path):
         return cast(BinaryIO, open_decision_log(path))
     return cast(BinaryIO, gzip.open(path)) if path.suffix == ".gz" else path.open("rb")
@@ -47,7 +59,9 @@ def run_replay(files: tuple[str, ...], compare: bool, profile: str) -> int:
     context = Context(profile=profile)
     tally = Tally()
     for name in files:
-        for record, line in answers(_read_record_lines(name), context):
+        report_progress(f"reading {name}")
+        for count, (record, line) in enumerate(answers(_read_record_lines(name), context), 1):
+            report_progress(f"replaying {name}: {count} so far")
             if not compare:
                 print_document(json.dumps(line, separators=(",", ":")))
                 continue

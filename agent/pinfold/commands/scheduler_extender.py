@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config
 from pinfold.parts.scheduler.api import extender_routes
@@ -34,6 +35,7 @@ _log = logging.getLogger("pinfold")
 
 
 def run_scheduler_extender(port: int, metrics_port: int | None, agent_namespace: str, verbose: bool) -> int:
+    run_until_stopped()
     configure_logging(verbose=verbose)
     cluster, health, stopped = LiveCluster(_find_api_server(), agent_namespace), HealthChecks(), threading.Event()
     handle_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set})

@@ -8,6 +8,7 @@ from itertools import chain
 from pathlib import Path
 
 from pinfold.checkpoints.formats.evictions import describe_pending_starts
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
 from pinfold.daemon.control.client import ControlClient
 from pinfold.model.cpuset import CPUSet, union
@@ -92,6 +93,8 @@ def run_status(
     watch: bool,
     socket: Path,
 ) -> int:
+    if watch:
+        run_until_stopped()
     client = ControlClient(socket)
     names = [*pods, *read_pod_names(files)]
     shown: Mapping[str, object] | None = None

@@ -21,7 +21,8 @@ from pathlib import Path
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.repair.plan import RepairPlan, RepairStep
 from pinfold.checkpoints.store import LoadedState, NewerStateFileError, StateOrigin, StateStore
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.model.cgroup_names import ContainerCgroup, parse_cgroup
 from pinfold.model.pod import QOSClass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pinfold.checkpoints.formats import state as state_format
 from pinfold.explain.display.explanation import Explanation, explain_each
@@ -20,15 +20,11 @@ from pinfold.pods.formats.workloads.pod_templates import PodTemplate
 from pinfold.policies.managers import Managers, start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.reconcile.decision_log.node import JSONObject, decode_config, decode_machine
-from pinfold.reconcile.decision_log.records import (
-    decode_device_nodes,
-    encode_config,
-    encode_device_nodes,
-    topology_record,
-)
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.support.parsing.fields import Field
+
+if TYPE_CHECKING:
+    from pinfold.reconcile.decision_log.node import JSONObject
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +58,8 @@ class AdmissionSnapshot:
 def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
     """Encode a snapshot as JSON values. The format is internal: only the same version of pinfold decodes it."""
     machine, devices = node.managers.machine, node.devices
+    from pinfold.reconcile.decision_log.records import encode_config, encode_device_nodes, topology_record
+
     return {
         "machine": topology_record(machine)["input"],
         "memoryBytes": machine.memory_bytes,
@@ -103,6 +101,8 @@ def _decode_claims(devices: Iterable[tuple[str, str, int | None, list[str]]], re
 def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
     """Decode the output of `encode_snapshot`."""
     root, devices, hugepages = Field(fields), fields["devices"], fields["hugepages"]
+    from pinfold.reconcile.decision_log.node import decode_config, decode_machine
+
     machine = replace(
         decode_machine(fields["machine"]),
         memory_bytes=fields["memoryBytes"],
@@ -114,6 +114,8 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
         removes_pod_quotas=fields["removesPodQuotas"],
     )
     amounts = decode_resources(root["capacity"]), decode_resources(root["allocatable"])
+    from pinfold.reconcile.decision_log.records import decode_device_nodes
+
     return AdmissionSnapshot(
         start(machine, config),
         NodeCapacity(*amounts, has_kubelet=fields["hasKubelet"]),

@@ -18,20 +18,13 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from pinfold.podresources.encoding import Answers
+from pinfold.podresources.endpoints import Endpoint, RateLimit
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.proto import podresources_v1alpha1_pb2 as v1alpha1
 from pinfold.support.servers.connections import POD_RESOURCES, ConnectionBudget
 from pinfold.support.servers.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from pinfold.support.servers.loop import ServingLoop
-from pinfold.support.servers.sockets import SocketAccess, SocketFile, SocketPathError
-
-
-@dataclass(frozen=True, slots=True)
-class RateLimit:
-    """The rate limit of a PodResources socket."""
-
-    per_second: float  # sustained calls per second
-    burst: int  # the maximum number of calls in a burst
+from pinfold.support.servers.sockets import SocketFile, SocketPathError
 
 
 class TokenBucket:
@@ -57,9 +50,7 @@ class TokenBucket:
         return True
 
 
-KUBELET_LIMIT = RateLimit(per_second=100.0, burst=10)
 RATE_LIMITED = "rejected by rate limit"  # the kubelet's text
-UNREAD_BYTES = 16 * 1024 * 1024
 # The largest real request has two names, 320 bytes. The call limit is high enough that the rate limit applies first.
 BOUNDS = GRPCServerLimits(connections=POD_RESOURCES, streams=8, request_bytes=4096, calls=1000)
 _STOP_SECONDS = 1.0  # grace period for calls in progress; responses that are still unread after it are dropped
@@ -72,16 +63,6 @@ _OPTIONS = (
 
 _Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
 _Handler: TypeAlias = Callable[[bytes, _Context], Awaitable[bytes]]
-
-
-@dataclass(frozen=True, slots=True)
-class Endpoint:
-    """The PodResources socket of one client group."""
-
-    access: SocketAccess
-    client_group: str = "default"  # a label of the metrics
-    limit: RateLimit | None = KUBELET_LIMIT
-    unread_bytes: int = UNREAD_BYTES  # limit on unread response bytes; further calls are rejected
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
-from pinfold.policies.resize.decide import ResizeResult
 from pinfold.reconcile.observation import RejectedPod
+
+if TYPE_CHECKING:
+    from pinfold.policies.resize.decide import ResizeResult
 
 Run = TypeVar("Run")  # always `Reconciliation` in steps/reconciliation.py, whose module imports this one
 _T = TypeVar("_T")

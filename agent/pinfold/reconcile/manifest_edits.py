@@ -10,7 +10,7 @@ from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.lint.resources import LintSeverity
+from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.admission.rejection_hints import with_referral
 from pinfold.policies.grants import holds, remove
@@ -77,13 +77,6 @@ def keep_running(
         kept.append(_revert_to_running_pod(desired, record))
         rejected.append(describe_rejected_edit(name, rejection.message, rejection.hint))
     return kept, tuple(rejected)
-
-
-def describe_misspelled_fields(edited_pod: DesiredPod) -> str:
-    """Describe the misspelled fields that prevent a manifest from replacing a running pod; "" if there are none."""
-    return "; ".join(
-        f"{each.path}: {each.advice}" for each in edited_pod.findings if each.severity is LintSeverity.ERROR
-    )
 
 
 def _revert_to_running_pod(edited_pod: DesiredPod, record: PodRecord) -> DesiredPod:

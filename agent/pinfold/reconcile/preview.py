@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
+from typing import TYPE_CHECKING
 
 from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.pod import Pod
@@ -16,16 +17,16 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
-from pinfold.policies.resize.decide import decide_resize
 from pinfold.policies.resize.state import answered, edited
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
-from pinfold.reconcile.decide import decide
 from pinfold.reconcile.devices.assigned import alignment_notes
 from pinfold.reconcile.granted_preferences import has_new_preferences
 from pinfold.reconcile.observation import Observation, ReconciliationScope
 from pinfold.reconcile.queue_gate import Victim
-from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.reconcile.wanted_pods import goes_on
+
+if TYPE_CHECKING:
+    from pinfold.reconcile.steps.reconciliation import Handlers
 
 _NEED_EXCLUSIVE_RESIZE = ("guaranteed_pod_cpu_manager_static_policy", "guaranteed_pod_memory_manager_static_policy")
 
@@ -110,6 +111,8 @@ def preview_resize(
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
         running = map(partial(pod_with_resources_in_use, rule=managers.resize_rule), state.pods.values())
+        from pinfold.policies.resize.decide import decide_resize
+
         verdict = decide_resize(kubelet, node, Grants(), running, record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
@@ -119,6 +122,8 @@ def preview_resize(
     ]
     scope = ReconciliationScope(managers, state, wanted, wanted, [uid])
     seen = Observation(wanted, paused=is_paused, devices=devices, scope=scope)
+    from pinfold.reconcile.decide import decide
+
     plan = decide(managers, node, state, seen, {}, retry=True, handlers=handlers)
     after = plan.state
     for rejected in plan.refused.values():

@@ -31,7 +31,6 @@ from pinfold.isolation.settings import check_service_isolation_support
 from pinfold.model.problems import Problem
 from pinfold.model.versions import ALIGN_BY_SOCKET, NEWEST_RULES_MINOR, is_version_at_least
 from pinfold.policies.feature_gates import known_gates, similar_gates_pattern
-from pinfold.startup.backends import Backend, build_backend
 from pinfold.startup.foreign_state import require_own_state
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.ports import HTTPAddressError, PortInUseError, bind_socket
@@ -43,6 +42,7 @@ if TYPE_CHECKING:
     from pinfold.enforcement.formats.nri import NRIError
     from pinfold.pods.sources.pods_api import EventLoop
     from pinfold.pods.sources.source import PodSourceRunner
+    from pinfold.startup.backends import Backend
 
 
 def build_sources_and_backend(
@@ -57,6 +57,8 @@ def build_sources_and_backend(
     loop: runs the sources.
     stack, on_late_write, get_kubelet: see `build_backend`.
     """
+    from pinfold.startup.backends import build_backend
+
     feeds, backend = pod_sources(config, loop), build_backend(config, stack, on_late_write, get_kubelet)
     for check in _startup_checks(config):
         check()
@@ -73,7 +75,7 @@ def config_errors(config: Config) -> Iterator[AgentError]:
         checks: list[Callable[[], object]] = [
             partial(check_state_owner, config, get_kubelet),
             partial(pod_sources, config, loop),
-            partial(build_backend, config, stack, get_kubelet=get_kubelet),
+            partial(_check_backend, config, stack, get_kubelet),
             *_startup_checks(config),
         ]
         if not _may_agent_be_running(config):
@@ -86,6 +88,13 @@ def config_errors(config: Config) -> Iterator[AgentError]:
                 yield error
             except OSError as error:
                 yield AgentError(f"{error.filename}: {error.strerror}", hint="check the path and its permissions")
+
+
+def _check_backend(config: Config, stack: ExitStack, get_kubelet: Callable[[], Kubelet]) -> None:
+    if config.enforcement.backend_traits.enforces_allocations:
+        from pinfold.startup.backends import build_backend
+
+        build_backend(config, stack, get_kubelet=get_kubelet)
 
 
 def check_state_owner(config: Config, get_kubelet: Callable[[], Kubelet]) -> None:

@@ -37,7 +37,8 @@ from pinfold.config.resolve.kubelet.settings import (
 from pinfold.config.resolve.servers import configured_sockets, status_page_url
 from pinfold.config.resolve.sources import node_name
 from pinfold.config.schema import Config
-from pinfold.daemon.decide.state import NodeRules, Snapshot, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import Snapshot, StateManager
 from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator, runs_in_installed_unit
 from pinfold.daemon.enforce.memory_holder import MemoryHolder, start_memory_holder
 from pinfold.daemon.enforce.passes import Enforcement

@@ -1,4 +1,4 @@
-"""Rejects a file that is above its size limit before it is read."""
+"""Rejects a file that is above its size limit before it is read, and an endless one at that limit."""
 
 from __future__ import annotations
 
@@ -29,3 +29,14 @@ def check_file_size(file: Path | BinaryIO, limit: int) -> None:
         return
     if stat.S_ISREG(facts.st_mode) and facts.st_size > limit:
         raise FileTooLargeError(limit)
+
+
+def read_limited(path: Path, limit: int) -> bytes:
+    """Return the contents of a file, which may be a pipe or a device. Raises OSError, such as FileTooLargeError."""
+    with path.open("rb") as stream:
+        data = stream.read(limit + 1)
+    if len(data) > limit:
+        error = FileTooLargeError(limit)
+        error.filename = str(path)
+        raise error
+    return data

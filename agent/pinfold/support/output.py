@@ -10,11 +10,12 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 import click
 
 from pinfold.support.display.terminal_text import MIN_WIDTH, labelled, unwrapped, wrap_line
+from pinfold.support.progress import hide_progress, stop_progress
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _DEFAULT_WIDTH = 80  # for a terminal that reports no size, such as a serial console
@@ -51,7 +52,8 @@ def print_lines(lines: Iterable[str], *, err: bool = False) -> None:
     """
     width = terminal_width(err=err)
     if wrapped := [part for line in lines for part in wrap_line(line, width)]:
-        click.echo("\n".join(wrapped), err=err)
+        with hide_progress(err=err):
+            click.echo("\n".join(wrapped), err=err)
 
 
 def print_line(line: str = "", *, err: bool = False) -> None:
@@ -65,7 +67,16 @@ def print_document(document: str | bytes, *, end_line: bool = True, err: bool = 
     end_line: add a newline if the text does not end with one.
     err: print to standard error.
     """
-    click.echo(document, nl=end_line and document[-1:] not in ("\n", b"\n"), err=err)
+    has_newline = document[-1:] in ("\n", b"\n")
+    with hide_progress(err=err, ends_line=end_line or has_newline):
+        click.echo(document, nl=end_line and not has_newline, err=err)
+
+
+def open_standard_input() -> BinaryIO:
+    """Return standard input. If the user types it, no progress is drawn over that text."""
+    if sys.stdin.isatty():
+        stop_progress()
+    return sys.stdin.buffer
 
 
 def format_hint(hint: str) -> str:

@@ -11,7 +11,7 @@ import pytest
 from pinfold.commands.release import _start_evicted_units
 from pinfold.daemon.control.client import ControlClient
 from pinfold.daemon.control.server import ControlServer
-from pinfold.daemon.decide.state import LoopOptions
+from pinfold.daemon.decide.node_rules import LoopOptions
 from pinfold.errors import AgentError
 from pinfold.model.versions import ResizeRule
 from pinfold.parts.queues.accountant.service import AccountantService

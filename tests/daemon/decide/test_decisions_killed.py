@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from pinfold.checkpoints.store import StateWriteError
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.pod import Pod
 from pinfold.model.state import State

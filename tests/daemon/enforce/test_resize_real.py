@@ -15,7 +15,8 @@ import pytest
 import yaml
 
 from pinfold.checkpoints.store import StateStore
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy

@@ -27,15 +27,10 @@ from pinfold.checkpoints.formats.kubelet.show import (
 )
 from pinfold.checkpoints.formats.state import NewerStateError
 from pinfold.checkpoints.recovery import RecoveryNote
-from pinfold.checkpoints.repair.apply import plan_repair, with_all_steps
-from pinfold.checkpoints.repair.output import encode_steps, render_steps
 from pinfold.checkpoints.store import NAME, StateStore
 from pinfold.commands.common.agent_discovery import find_config, name_trial_agent
 from pinfold.commands.common.options import parse_config_overrides
-from pinfold.config.load import load
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
-from pinfold.daemon.decide.rules import build_local_rules
-from pinfold.daemon.pins.confined_units import avoid_local_units
 from pinfold.errors import BadInputError
 from pinfold.support.file_types import exists, is_file
 from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
@@ -112,6 +107,8 @@ def run_repair(
         )
     if steps is None:
         steps = _repair_offline(config, flags, root, apply_=apply_)
+    from pinfold.checkpoints.repair.output import render_steps
+
     if output == "json":
         print_document(json.dumps({"applied": apply_, "steps": steps}, indent=2))
     else:
@@ -130,6 +127,8 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
     Return None if no running agent uses this state directory.
     """
+    from pinfold.config.load import load
+
     values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory).resolve()
     client = ControlClient(Path(values.control.socket))
@@ -144,8 +143,14 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
 
 def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | None, *, apply_: bool) -> Steps:
+    from pinfold.config.load import load
+
     values = load(find_config(config), parse_config_overrides(flags)).config
+    from pinfold.daemon.decide.rules import build_local_rules
+
     rules = build_local_rules(values, root)
+    from pinfold.daemon.pins.confined_units import avoid_local_units
+
     managers = avoid_local_units(rules.managers, values) if root is None else rules.managers
     directory = Path(values.state.directory)
     # check for the state file first, because opening a StateStore creates the directory
@@ -154,6 +159,9 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
             f"{directory}: no state to repair",
             hint="the agent creates the state on its first start; to use another directory, add --set state.directory=DIRECTORY",
         )
+    from pinfold.checkpoints.repair.apply import plan_repair, with_all_steps
+    from pinfold.checkpoints.repair.output import encode_steps
+
     if not apply_:
         state = read_state(directory / NAME)
         return encode_steps(plan_repair(managers, state.grants, state.pods, rules.policy_change_since(state)))

@@ -10,6 +10,7 @@ import signal
 import threading
 from pathlib import Path
 
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.commands.common.options import parse_config_overrides
 from pinfold.config.load import load
 from pinfold.support.log import configure_logging
@@ -23,6 +24,7 @@ _POLL_SECONDS = 0.5
 
 
 def run_migrate(ready_file: Path | None, config: Path | None, flags: tuple[str, ...]) -> int:
+    run_until_stopped()
     configure_logging(verbose=False)
     values = load(config, parse_config_overrides(flags)).config
     migration, stopping = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -15,7 +14,7 @@ from pinfold.model.text.plurals import replace_cores_with_cpus
 from pinfold.pods.formats.pod_names import KINDS, full_names, similar_pod
 from pinfold.support.display.table import Tone, toned
 from pinfold.support.file_sizes import FileTooLargeError, check_file_size
-from pinfold.support.output import print_line
+from pinfold.support.output import open_standard_input, print_line
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -92,7 +91,7 @@ def read_manifest_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
     """
     for path in paths:
         if str(path) == "-":
-            yield "standard input", sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
+            yield "standard input", open_standard_input().read(MAX_FILE_BYTES + 1)
             continue
         try:
             files = [path]

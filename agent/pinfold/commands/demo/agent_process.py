@@ -17,10 +17,9 @@ from pinfold.commands.common.agent_discovery import CONTROL_NAME
 from pinfold.daemon.control.client import ControlClient
 from pinfold.errors import AgentError
 from pinfold.model.status_keys import Status
-from pinfold.support.output import print_line
+from pinfold.support.progress import report_progress
 
 WAIT_SECONDS = 120.0  # timeout of one step; on an idle machine the whole demo takes a few seconds
-PROGRESS_SECONDS = 5.0  # interval of progress messages during a slow step
 _T = TypeVar("_T")
 
 
@@ -63,11 +62,9 @@ class DemoAgent:
 
         Raises DemoError on timeout, or if the agent exits.
         """
-        begin = reported = time.monotonic()
-        while (now := time.monotonic()) < begin + WAIT_SECONDS:
-            if now > reported + PROGRESS_SECONDS:
-                reported = now
-                print_line(f"  ... waiting for the agent, {now - begin:.0f} s: this machine is busy", err=True)
+        report_progress("waiting for the agent")
+        deadline = time.monotonic() + WAIT_SECONDS
+        while time.monotonic() < deadline:
             if self._process is not None and self._process.poll() is not None:
                 log = (self.directory / "log").read_text(errors="replace")
                 raise DemoError(f"the agent exited with status {self._process.returncode}: {log.strip()}")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.errors import AgentError, BadInputError
 from pinfold.support.display.terminal_text import labelled, unwrapped
 from pinfold.support.output import print_document, print_line, print_lines, terminal_width
@@ -53,6 +54,7 @@ def run_docs(page: str | None, path_only: bool) -> int:
     elif (width := terminal_width()) and path.suffix == ".md":
         from pinfold.commands.docs.rendering import render_page
 
+        run_until_stopped()
         click.echo_via_pager(render_page(path.read_text(encoding="utf-8"), width))
     else:
         print_document(path.read_bytes())

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,11 +15,6 @@ from pinfold.commands.common.options import (
     parse_config_overrides,
 )
 from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, is_file_argument, list_pin_names, read_manifest_files
-from pinfold.commands.explain.interference import add_interference_findings
-from pinfold.commands.explain.offline_node import open_offline_node
-from pinfold.config.load import load
-from pinfold.config.resolve.managers import feature_gates, removes_pod_quotas
-from pinfold.config.schema import Config
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
 from pinfold.errors import AgentError, BadInputError
 from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot
@@ -48,6 +43,10 @@ from pinfold.reconcile.preview import ResizeOutcome
 from pinfold.reconcile.queue_gate import is_queued
 from pinfold.support.display.table import Tone, toned
 from pinfold.support.output import join_paragraphs, print_line, print_result, terminal_width
+from pinfold.support.progress import report_progress
+
+if TYPE_CHECKING:
+    from pinfold.config.schema import Config
 
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
@@ -75,6 +74,8 @@ def run_explain(
     reader = _ManifestReader()
     if offline or sample or root is not None or config is not None or flags or state_path is not None:
         manifests = dict(_read_manifest_arguments(pods, files))
+        from pinfold.commands.explain.offline_node import open_offline_node
+
         with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as (
             node,
             directory,
@@ -165,6 +166,8 @@ def _explain_via_agent(
             for name in filter(found.__contains__, files[subject]):
                 yield from _explain_manifest_file(client, node, name, found[name])
         else:
+            from pinfold.commands.explain.interference import add_interference_findings
+
             yield from (add_interference_findings(client, each) for each in _explain_pod(client, subject, namespace))
 
 
@@ -219,6 +222,7 @@ def _explain_offline(
 
 
 def _explain_templates(node: AdmissionSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
+    report_progress("placing the pods")
     return [each.encode_all_forms() for each in node.explain(templates)]
 
 
@@ -227,6 +231,9 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
 
     This node's configuration is ignored, because the manifest may be meant for another node.
     """
+    from pinfold.config.load import load
+    from pinfold.config.schema import Config
+
     return load(path, parse_config_overrides(flags)).config if path is not None or flags else Config()
 
 
@@ -236,8 +243,12 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
     config: provides the feature gates and the topology scope. With the default configuration, both scopes are checked.
     output: the output format.
     """
+    from pinfold.config.resolve.managers import feature_gates
+
     gates = FeatureGates.of(feature_gates(config), kubelet_version=config.kubeletVersion)
     scope: TopologyScope | None = None
+    from pinfold.config.schema import Config
+
     if config != Config():  # without a topology policy the scope has no effect
         aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
         scope = TopologyScope(config.topologyManagerScope) if aligned else TopologyScope.CONTAINER
@@ -260,6 +271,8 @@ def _collect_lint_findings(
     template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
 ) -> tuple[LintFinding, ...]:
     desired, prefix_paths = template.desired, template.prefix_finding_paths
+    from pinfold.config.resolve.managers import removes_pod_quotas
+
     findings = lint_manifest(
         desired,
         gates,

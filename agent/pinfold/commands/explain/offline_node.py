@@ -15,7 +15,6 @@ from pinfold.config.load import LoadedConfig, load
 from pinfold.config.resolve.kubelet.settings import inherit_from_kubelet
 from pinfold.config.resolve.managers import manager_config, node_capacity, read_free_hugepages
 from pinfold.config.schema import Config
-from pinfold.daemon.pins.confined_units import avoid_local_units
 from pinfold.errors import BadInputError
 from pinfold.explain.snapshot import AdmissionSnapshot
 from pinfold.model.state import EMPTY_STATE
@@ -60,7 +59,9 @@ def open_offline_node(
         machine = policy_machine(read_topology(directory))
         with loaded.locating_errors():
             managers = start(machine, manager_config(machine, config))
-        if is_this_node:
+        if is_this_node and config.enforcement.backend_traits.enforces_allocations:
+            from pinfold.daemon.pins.confined_units import avoid_local_units
+
             managers = avoid_local_units(managers, config)
         state = EMPTY_STATE if state_path is None else read_state(state_path)
         fitted = replace(state, grants=refit(managers, state.grants))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import importlib
 import json
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -79,12 +78,14 @@ from pinfold.parts.queues.values import ResourceQuantities
 from pinfold.pods.formats.pods import encode_pod
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import (
+    open_standard_input,
     print_line,
     print_lines,
     print_result,
     terminal_width,
 )
 from pinfold.support.parsing.fields import FieldError
+from pinfold.support.progress import report_progress
 
 
 def parse_server_options(parameters: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
@@ -114,6 +115,7 @@ class QueueCommandContext:
         """Read all objects from the files and the cluster."""
         parts = [part for name in self.files for part in _read_queue_objects(name)]
         if self.kubeconfig is not None:
+            report_progress("listing the objects of the cluster")
             parts.append(
                 importlib.import_module("pinfold.parts.queues.accountant.cluster_listing").list_cluster_objects(
                     self.kubeconfig
@@ -121,6 +123,7 @@ class QueueCommandContext:
             )
         elif not self.files:
             raise click.UsageError("specify object files, --kubeconfig or --server")
+        report_progress("evaluating the queues")
         objects = joined(parts)
         if self.usage is None:
             return objects
@@ -264,6 +267,8 @@ def _with_queue_context(
                 k_value_given=_is_set_on_command_line("k_value"),
             )
             client = None if address is None else QueueClient(address)
+            if client is not None:
+                report_progress("waiting for the accountant")
             given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_set_on_command_line(name))
             context = QueueCommandContext(
                 (*files, *more), _parse_total_capacity(total), options, output, client, given, shard, kubeconfig, usage
@@ -308,8 +313,9 @@ def _parse_total_capacity(text: str | None) -> ResourceQuantities | None:
 
 def _read_queue_objects(file_name: str) -> Iterator[QueueObjects]:
     """Yield the objects in a file, a directory tree or standard input. Errors are annotated with their file and line."""
+    report_progress(f"reading {'standard input' if file_name == '-' else file_name}")
     if file_name == "-":
-        text = read_text(sys.stdin.buffer, "standard input")
+        text = read_text(open_standard_input(), "standard input")
         yield _add_error_locations(
             _decode_documents(read_objects(text, "standard input")), "standard input", lambda: text
         )
@@ -473,6 +479,7 @@ def run_reclaim(context: QueueCommandContext, name: str) -> int:
     snapshot = reading.snapshot
     print_snapshot_warnings(snapshot)
     job = _find_job(reading, name)
+    report_progress(f"searching for room for {job.name}")
     found = ask(
         job.name,
         snapshot.tree,
@@ -497,6 +504,7 @@ def run_simulate(context: QueueCommandContext, rounds: int) -> int:
     reading = context.read_queue_snapshot()
     snapshot = reading.snapshot
     print_snapshot_warnings(snapshot)
+    report_progress("simulating the scheduler")
     outcome = simulate(
         snapshot.tree, snapshot.jobs, snapshot.total, reading.options, rounds, snapshot.room, time.time()
     )

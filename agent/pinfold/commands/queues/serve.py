@@ -11,6 +11,7 @@ import threading
 from pathlib import Path
 from uuid import uuid4
 
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.commands.common.options import parse_config_overrides
 from pinfold.config.load import ConfigError, load
 from pinfold.config.resolve.ignored import find_ignored_settings
@@ -37,6 +38,7 @@ _log = logging.getLogger("pinfold")
 
 
 def run_serve(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
+    run_until_stopped()
     configure_logging(verbose=verbose)
     loaded = load(config, parse_config_overrides(flags))
     for problem in (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)):

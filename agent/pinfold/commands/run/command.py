@@ -10,8 +10,10 @@ from typing import Any
 
 import click
 
+from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.commands.common.options import parse_config_overrides
 from pinfold.errors import AgentError
+from pinfold.support.file_sizes import FileTooLargeError, read_limited
 from pinfold.support.log import configure_logging, log_event
 from pinfold.support.process.interning import disable_string_interning
 from pinfold.support.process.own_pod import TRY_WITHOUT_ROOT, own_pod_name
@@ -30,6 +32,7 @@ def run_agent(
         raise click.UsageError("--initial-config cannot be combined with --directory; use --config")
     if sample and directory is None:
         raise click.UsageError("--sample requires --directory, as in `pinfold run --directory ./try --sample`")
+    run_until_stopped()
     configure_logging(verbose=verbose)
     values = parse_config_overrides(flags)
     click.get_current_context().with_resource(disable_string_interning())
@@ -49,7 +52,6 @@ def run_agent(
         from pinfold.commands.run.directory import run_agent_in_directory
 
         run_agent_in_directory(directory.resolve(), config, values, sample=sample)
-    gc.freeze()  # skip the interpreter's full collection at exit
     return 0
 
 
@@ -89,8 +91,12 @@ def _run_agent_with_fallback_config(
 
 
 def _read_file_or_empty(path: Path) -> bytes:
+    from pinfold.config.yaml_file import MAX_BYTES
+
     try:
-        return path.read_bytes().strip()
+        return read_limited(path, MAX_BYTES).strip()
+    except FileTooLargeError:
+        return os.fsencode(path)  # not empty, so that loading it reports the error
     except OSError:
         return b""
 

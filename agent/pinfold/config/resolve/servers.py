@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pinfold.config.load import ConfigError
 from pinfold.config.schema import ClientGroup, Config, HTTPSection, PodResourcesSection, QueuesAPISection
-from pinfold.podresources.server import Endpoint, RateLimit
+from pinfold.podresources.endpoints import Endpoint, RateLimit
 from pinfold.support.servers.sockets import SocketAccess, parse_group
 from pinfold.support.servers.tls import ServerTLS
 

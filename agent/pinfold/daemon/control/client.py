@@ -24,6 +24,9 @@ from pinfold.support.process.own_pod import SEE_AGENT_LOG, TRY_WITHOUT_ROOT, hin
 if TYPE_CHECKING:
     from pinfold.model.status_keys import Status
 
+REFRESH = "refresh"  # the request that only waits for one iteration of the loop
+
+
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
 MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node
 _START_SHARE = 2 / 3  # of the timeout; a request that begins by then has time to finish

@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import Protocol
 
 from pinfold.checkpoints.mode import Mode
-from pinfold.daemon.decide.state import NodeRules, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet

@@ -13,7 +13,7 @@ from pinfold.config.compare import find_differing_keys
 from pinfold.config.resolve.kubelet.partitions import read_saved_partitions
 from pinfold.config.resolve.managers import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 from pinfold.config.schema import Config
-from pinfold.daemon.decide.state import LoopOptions, NodeRules
+from pinfold.daemon.decide.node_rules import LoopOptions, NodeRules
 from pinfold.enforcement.cgroups.hugetlb import are_hugepages_charged_as_memory
 from pinfold.isolation.rules.cpus import IsolationTarget
 from pinfold.model.cpuset import CPUSet

@@ -18,7 +18,8 @@ from typing import Protocol
 from pinfold.checkpoints.files import FileOps
 from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config, EvictionSection
-from pinfold.daemon.decide.state import NodeRules, Snapshot, StateManager
+from pinfold.daemon.decide.node_rules import NodeRules
+from pinfold.daemon.decide.state import Snapshot, StateManager
 from pinfold.daemon.evictions.evictor import EvictionOutcome, EvictionResult, Evictor
 from pinfold.daemon.evictions.history import EvictionHistoryError, load_history, save_history
 from pinfold.daemon.features import Feature

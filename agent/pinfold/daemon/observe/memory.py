@@ -11,7 +11,8 @@ from dataclasses import replace
 from functools import partial
 
 from pinfold.checkpoints.mode import Mode
-from pinfold.daemon.decide.state import LoopOptions, Snapshot, StateManager
+from pinfold.daemon.decide.node_rules import LoopOptions
+from pinfold.daemon.decide.state import Snapshot, StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.features import Feature
 from pinfold.enforcement.cgroups.hugetlb import read_hugepage_usage

@@ -12,7 +12,15 @@ from typing import Any, Protocol
 from pinfold.checkpoints.mode import Mode
 from pinfold.checkpoints.repair.output import encode_steps
 from pinfold.checkpoints.store import StateWriteError
-from pinfold.daemon.control.client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest, PinRejectedError
+from pinfold.daemon.control.client import (
+    FINISHED,
+    PREPARE,
+    REFRESH,
+    ExecFinished,
+    ExecGrant,
+    ExecRequest,
+    PinRejectedError,
+)
 from pinfold.daemon.control.server import ControlRequestError
 from pinfold.daemon.decide.desired import DesiredSettings
 from pinfold.daemon.decide.state import StateManager
@@ -53,7 +61,6 @@ from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 from pinfold.support.servers.health import HealthChecks
 
-REFRESH = "refresh"
 _MIN_EXEC_BYTES = 64 << 10  # a new program needs more for its page tables and its stack
 _MATCH_VERSIONS = "use the same pinfold version for the agent and the command"
 _log = logging.getLogger("pinfold")

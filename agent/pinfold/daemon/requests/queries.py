@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from pinfold import __version__
+from pinfold.daemon.control.client import REFRESH
 from pinfold.daemon.control.server import Caller
 from pinfold.daemon.decide.state import Snapshot
 from pinfold.daemon.features import Features
@@ -17,7 +18,7 @@ from pinfold.daemon.inbox import Inbox, RequestCancelledError
 from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.interference import InterferenceMeter
 from pinfold.daemon.pins.confined_units import FOR_STATUS_SECONDS
-from pinfold.daemon.requests.changes import REFRESH, find_admitted_pod
+from pinfold.daemon.requests.changes import find_admitted_pod
 from pinfold.explain.display.explanation import Explanation
 from pinfold.model.status_keys import HostIsolationEntry, Status
 from pinfold.pods.device_locality import locate_device

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from pinfold.explain.rules.advice import AdmissionTrials, advised
 from pinfold.explain.rules.derivation import Derivation, contain_search_errors, derive
@@ -13,7 +13,6 @@ from pinfold.explain.rules.memory_groups import describe_running_split, describe
 from pinfold.explain.rules.pod_state import DEGRADED, RESIZE, PodState, find_pod_state
 from pinfold.explain.rules.queue_finding import QueueFinding, QueuePreview
 from pinfold.explain.rules.replicas import ReplicaFit, count_replicas
-from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.explain.rules.sharing_reasons import describe_unpinned_memory, find_sharing_reasons
 from pinfold.model.cpuset import format_list, node_mask, union_of
 from pinfold.model.derived import without_key
@@ -25,6 +24,7 @@ from pinfold.model.resource_claims import NO_CLAIMS, ClaimedDevice
 from pinfold.model.state import Grants, PodRecord, Resize, State
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.pods.desired import DesiredPod
+from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
 from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
 from pinfold.pods.lint.resources import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from pinfold.policies.accepted_cpus import count_exclusive_cpus, with_whole_cores
@@ -45,11 +45,9 @@ from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.beside_kubelet import reject_if_exclusive, unplaced
 from pinfold.reconcile.devices.assigned import devices_for_admission
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.manifest_edits import describe_misspelled_fields
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
 from pinfold.reconcile.queue_gate import Answer
-from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.reconcile.tokens.device_choice import (
     NO_INVENTORY,
     DeviceInventory,
@@ -57,6 +55,9 @@ from pinfold.reconcile.tokens.device_choice import (
     list_device_requests,
     predict_admission,
 )
+
+if TYPE_CHECKING:
+    from pinfold.reconcile.steps.reconciliation import Handlers
 
 _UNLIMITED = Quantity.of(2**62)
 
@@ -433,6 +434,8 @@ def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
 
 
 def _search_for_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
+    from pinfold.explain.rules.resize_remedies import RemedyFinder
+
     finder = RemedyFinder(
         node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused, rejected=node.rejected
     )

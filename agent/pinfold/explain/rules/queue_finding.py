@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
@@ -12,7 +12,9 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import WaitPreview
 from pinfold.reconcile.queue_gate import QueueVerdict
-from pinfold.reconcile.steps.reconciliation import Handlers
+
+if TYPE_CHECKING:
+    from pinfold.reconcile.steps.reconciliation import Handlers
 
 
 @dataclass(frozen=True, slots=True)

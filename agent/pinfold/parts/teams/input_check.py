@@ -7,7 +7,6 @@ from pathlib import Path
 
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError
-from pinfold.pods.sources.manifests import ManifestDirectory
 
 
 def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[str]]:
@@ -21,6 +20,8 @@ def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[st
 
     pods = []
     if section.enabled and config.sources.manifests is not None:
+        from pinfold.pods.sources.manifests import ManifestDirectory
+
         pods = [manifest.pod for manifest in ManifestDirectory(Path(config.sources.manifests.path)).list_pods().pods]
     names = {
         f"the label {label} of pod {pod.namespaced_name}": pod.labels[label] for pod in pods if pod.labels.get(label)

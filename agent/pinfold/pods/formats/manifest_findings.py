@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.lint.metadata import is_problem
-from pinfold.pods.lint.resources import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, LintFinding, lint_pod
+from pinfold.pods.lint.resources import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.topologymanager.options import TopologyScope
 
@@ -51,3 +51,10 @@ def lint_manifest(
 def is_manifest_problem(finding: LintFinding) -> bool:
     """Return whether the agent reports this finding of a manifest pod as a problem."""
     return is_problem(finding) and finding.rule not in _SHARES_CPUS and finding.rule not in _REPORTED_BY_EFFECT
+
+
+def describe_misspelled_fields(edited_pod: DesiredPod) -> str:
+    """Describe the misspelled fields that prevent a manifest from replacing a running pod; "" if there are none."""
+    return "; ".join(
+        f"{each.path}: {each.advice}" for each in edited_pod.findings if each.severity is LintSeverity.ERROR
+    )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from pinfold.model.pod import (
     Container,
@@ -31,7 +32,9 @@ from pinfold.policies.pods.requests import (
     pod_requests,
     resize_infeasible,
 )
-from pinfold.policies.resize.decide import ResizeResult
+
+if TYPE_CHECKING:
+    from pinfold.policies.resize.decide import ResizeResult
 
 _RESIZE_IN_PROGRESS = "PodResizeInProgress"
 _PENDING_REASONS = {ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "Infeasible"}

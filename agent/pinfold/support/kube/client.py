@@ -27,7 +27,7 @@ from urllib3.response import HTTPResponse
 from urllib3.util import make_headers, parse_url
 
 from pinfold import __version__
-from pinfold.support.file_types import is_file
+from pinfold.support.file_types import exists, is_file
 from pinfold.support.kube.access import AccessError, ConnectionSettings, create_tls_client_context, proxy_url
 from pinfold.support.kube.credentials import Credentials
 from pinfold.support.process.port_owner import describe_user, list_listening_uids, wait_for_peer_uid
@@ -375,9 +375,8 @@ class HTTPClient:
         access = self._access
         for path in (access.ca_file, access.client_certificate, access.client_key):
             if path is not None and not is_file(path):
-                raise AccessError(
-                    f"{path}: no such file", hint="check the file paths under `sources` in the configuration"
-                )
+                why = "not a regular file" if exists(path) else "no such file"
+                raise AccessError(f"{path}: {why}", hint="check the file paths under `sources` in the configuration")
         try:
             if access.verify or access.ca_file or access.ca_data:
                 context = create_tls_client_context(access.ca_file, access.ca_data)

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from urllib3.util import make_headers
 
+from pinfold.support.file_sizes import read_limited
 from pinfold.support.kube.access import AccessConfigError, ConnectionSettings, ExecPlugin
 from pinfold.support.parsing.documents import DocumentError, read_document
 
@@ -171,7 +172,7 @@ def _build_exec_cluster_info(cluster: _KubeconfigEntry) -> Mapping[str, object]:
     found = {key: cluster.value[key] for key in keys if cluster.value.get(key)}
     if (authority := cluster.get_file_path("certificate-authority")) is not None:
         try:
-            found["certificate-authority-data"] = base64.b64encode(authority.read_bytes()).decode()
+            found["certificate-authority-data"] = base64.b64encode(read_limited(authority, _MAX_BYTES)).decode()
         except OSError as error:
             raise AccessConfigError(f"{cluster.where}: {authority}: {error.strerror}") from error
     extensions = cluster.value.get("extensions")

@@ -6,16 +6,18 @@ example, only half of a key pair has been renewed), the previous certificate sta
 
 from __future__ import annotations
 
+import errno
 import logging
 import ssl
 import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
-
-import grpc
+from typing import TYPE_CHECKING, Any
 
 from pinfold.errors import AgentError
+
+if TYPE_CHECKING:
+    import grpc
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +114,9 @@ class ServerTLS:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.num_tickets = 0  # clients keep their connections instead of resuming sessions
         try:
+            for path in filter(None, (certificate, key, self._client_ca)):
+                if path.is_char_device() or path.is_fifo():  # OpenSSL would read an endless one forever
+                    raise OSError(errno.EINVAL, "not a regular file", str(path))
             context.load_cert_chain(certificate, key, password=_empty_password)
             if self._client_ca is not None:
                 context.load_verify_locations(self._client_ca)
@@ -177,6 +182,8 @@ class GRPCCertificates:
     def credentials(self) -> grpc.ServerCredentials:
         """Return the server credentials for the listening port. Raises CertificateError."""
         self._tls.context()
+        import grpc  # slow, and not needed to check a configuration
+
         return grpc.dynamic_ssl_server_credentials(
             self._read_certificates(),
             self._fetch_certificates_if_changed,  # type: ignore[arg-type] # the stubs do not know that it may return None
@@ -194,6 +201,8 @@ class GRPCCertificates:
             return found
 
     def _read_certificates(self) -> grpc.ServerCertificateConfiguration:
+        import grpc
+
         certificate, key, client_ca = self._files
         roots = None if client_ca is None else client_ca.read_bytes()
         return grpc.ssl_server_certificate_configuration([(key.read_bytes(), certificate.read_bytes())], roots)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pinfold.checkpoints.direct_access import read_state
 from pinfold.checkpoints.files import is_locked
@@ -18,13 +18,10 @@ from pinfold.config.compare import digest_config
 from pinfold.config.load import LoadedConfig
 from pinfold.config.resolve.servers import configured_sockets
 from pinfold.config.schema import Config
-from pinfold.daemon.control.client import AgentNotRunningError, AgentVersionError, ControlClient, RemoteError
+from pinfold.daemon.control.client import REFRESH, AgentNotRunningError, AgentVersionError, ControlClient, RemoteError
 from pinfold.daemon.control.server import ControlDeniedError
-from pinfold.daemon.inbox import RequestCancelledError
-from pinfold.daemon.requests.changes import REFRESH
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.errors import AgentError
-from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot
 from pinfold.model.status_keys import Status
 from pinfold.parts.teams.rules.unit_graph import AGENT_UNIT
 from pinfold.startup.last_failure import LastFailure, read_failure
@@ -33,6 +30,9 @@ from pinfold.support.process.own_pod import hint_for_deployment, own_pod_name
 from pinfold.support.servers.sockets import SocketInUseError, SocketPathError, check_sockets_not_in_use
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.tools.installation.settings import parse_config_path
+
+if TYPE_CHECKING:
+    from pinfold.explain.snapshot import AdmissionSnapshot
 
 TIMEOUT_SECONDS = 20.0  # as long as the liveness probe tolerates a blocked loop
 NOT_RUNNING = CheckResult("agent", Severity.OK, "no agent is running")
@@ -57,6 +57,8 @@ class AgentProbe:
             return AgentError("no agent is responding", hint="start the agent, and run this command again")
         if isinstance(self.snapshot, AgentError):
             return self.snapshot
+        from pinfold.explain.snapshot import decode_snapshot
+
         try:
             return decode_snapshot(self.snapshot)
         except AgentError as error:
@@ -94,6 +96,8 @@ def _does_loop_respond(client: ControlClient) -> bool:
     try:
         client.call(REFRESH, {})
     except RemoteError as error:
+        from pinfold.daemon.inbox import RequestCancelledError
+
         if error.kind != RequestCancelledError.__name__:
             raise
         return False

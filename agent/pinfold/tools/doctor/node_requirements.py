@@ -15,15 +15,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING
 
 from pinfold.config.process_owner import is_root_process
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
-from pinfold.enforcement.cgroups.units import SystemdDetection
 from pinfold.enforcement.processes import find_host_processes_on_cpus
 from pinfold.errors import AgentError
-from pinfold.explain.cpu_activity import read_threads
-from pinfold.isolation.unit_settings import UnitSettings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import ProblemKind
 from pinfold.model.state import State
@@ -49,6 +47,10 @@ from pinfold.support.display.table import POD_MARKS
 from pinfold.support.file_types import exists
 from pinfold.support.process.own_pod import hint_for_deployment
 from pinfold.tools.doctor.kubelet_dependents import find_dependent_programs
+
+if TYPE_CHECKING:
+    from pinfold.enforcement.cgroups.units import SystemdDetection
+    from pinfold.isolation.unit_settings import UnitSettings
 
 
 class Severity(StrEnum):
@@ -221,6 +223,8 @@ def sees_node_processes(root: Path) -> bool:
     names = map(read_process_name, list_processes(root / "proc"))
     if first_process in _INIT_NAMES or any(name.startswith(_NODE_DAEMONS) for name in names):
         return True
+    from pinfold.explain.cpu_activity import read_threads
+
     return any(thread.is_kernel for thread in read_threads(root).values())
 
 

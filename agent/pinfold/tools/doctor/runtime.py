@@ -11,7 +11,6 @@ from pathlib import Path
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.kubelet.units import path_exists
 from pinfold.config.resolve.kubelet.advice import get_embedding_distribution
-from pinfold.enforcement.runtime.cri import CRIClient
 from pinfold.errors import AgentError
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
@@ -51,6 +50,8 @@ def _check_socket(endpoint: str, kubelet: Kubelet) -> CheckResult:
         return CheckResult("runtime", Severity.OK, "no runtime socket is configured or detected")
     theirs = _find_kubelet_socket(kubelet)
     is_other = bool(theirs) and os.path.realpath(theirs) != os.path.realpath(_normalize(endpoint))
+    from pinfold.enforcement.runtime.cri import CRIClient
+
     try:
         with closing(CRIClient(endpoint, timeout_seconds=3.0)) as client:
             version = client.version()

@@ -27,6 +27,7 @@ from pinfold.model.text.safe_text import visible
 from pinfold.occupancy.formats.node_resource_topology import API_VERSION, PLURAL
 from pinfold.support.output import print_document
 from pinfold.support.parsing.pagination import Page, read_pages
+from pinfold.support.progress import report_progress
 
 _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
 _ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")
@@ -114,7 +115,11 @@ class Kubectl:
 
         namespace: "" for all namespaces.
         """
+        count = 0
+        report_progress(f"listing {resource.name}")
         for page in self._read_pages(Selection(resource, namespace, label_selector, field_selector)):
+            count += len(page["items"])
+            report_progress(f"listing {resource.name}: {count} so far")
             yield from page["items"]
 
     def list_with_version(self, selection: Selection) -> tuple[Sequence[dict[str, Any]], str]:

@@ -27,7 +27,7 @@ from pinfold.checkpoints.store import StateStore
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.schema import Config
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
-from pinfold.daemon.decide.state import NodeRules
+from pinfold.daemon.decide.node_rules import NodeRules
 from pinfold.daemon.initial_state import create_epoch
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.state import PodRecord, State

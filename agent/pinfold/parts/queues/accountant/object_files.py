@@ -210,7 +210,14 @@ def read_text(stream: BinaryIO, file_name: str) -> str:
             data += part
             if len(data) > MAX_FILE_BYTES:
                 raise FileTooLargeError(MAX_FILE_BYTES)
+            if _NUL_IN_ANY_ENCODING in part:  # `decode_text` rejects the file, which may be endless
+                break
         return decode_text(data, MAX_FILE_BYTES)
+    except MemoryError as error:
+        size = format_size(len(data) // _PART_BYTES * _PART_BYTES)
+        data.clear()
+        hint = "check that the input ends; if it does, split it into several files, or raise the memory limit"
+        raise ObjectFileError(f"{file_name}: is too large: out of memory after {size}", hint=hint) from error
     except FileTooLargeError as error:
         hint = "split the objects into several files, for example one per namespace"
         raise ObjectFileError(f"{file_name}: is larger than {format_size(MAX_FILE_BYTES)}", hint=hint) from error
@@ -219,6 +226,7 @@ def read_text(stream: BinaryIO, file_name: str) -> str:
 
 
 _PART_BYTES = 1 << 20
+_NUL_IN_ANY_ENCODING = bytes(8)
 
 
 @dataclass(slots=True)

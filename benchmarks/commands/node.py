@@ -117,7 +117,7 @@ def _command(plan: Plan, arguments: str, status: int = 0, shows: str = "") -> _S
 
     def sample(agent: Agent) -> Sample:
         words = [word.format(agent.directory) for word in arguments.split()]
-        return plan.time_command(agent.side, "pinfold", *words, status=status, shows=shows)
+        return plan.time_command(agent.side, "pinfold", *words, statuses=(status,), shows=shows)
 
     return sample
 

@@ -7,25 +7,27 @@ from collections.abc import Iterator
 
 from benchmarks.commands.node_inputs import Object
 
-JOB, RUNNING_POD, QUEUE = "ml/waiting", "ml/service-0-0", "team-0"
+HARD_JOB, EASY_JOB, RUNNING_POD, QUEUE = "ml/hard", "ml/easy", "ml/service-0-0", "team-0"
 _GPUS = 8  # of each node
 
 
 def make_cluster(nodes: int, chance: random.Random) -> list[Object]:
     """Return queues in three levels, and nodes on which two thirds of the teams use all GPUs.
 
-    The other teams have pending jobs. `JOB` needs half a node, so it needs several victims that share one.
+    `HARD_JOB` needs a whole node, and its department has the most GPUs. Few sets of victims are then allowed, if any,
+    so reclaim has to search. `EASY_JOB` needs two GPUs, and its department has the fewest.
     """
     teams, departments = 3 * nodes // 2, 1 + nodes // 16
-    idle, busy = range(0, teams, 3), [team for team in range(teams) if team % 3]
+    busy = [team for team in range(teams) if team % 3]
     objects: list[Object] = [
-        {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "train"}, "value": 50}
+        {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "train"}, "value": 50},
+        _make_queue("company", "", nodes * _GPUS),
     ]
-    for division, members, gpus, team_gpus in (("idle", idle, 2 * nodes, _GPUS), ("busy", busy, 6 * nodes, 2)):
-        objects.append(_make_queue(division, "", gpus))
-        objects += [_make_queue(f"{division}-{each}", division, gpus // departments) for each in range(departments)]
-        for place, team in enumerate(members):
-            objects.append(_make_queue(f"team-{team}", f"{division}-{place % departments}", team_gpus))
+    for number in range(departments):
+        objects.append(_make_queue(f"department-{number}", "company", nodes * _GPUS // departments))
+    for team in range(teams):
+        objects.append(_make_queue(f"team-{team}", f"department-{team // 3 % departments}", 2 if team % 3 else 4))
+    used = [0] * departments
     for number in range(nodes):
         node, free = f"node-{number}", _GPUS
         allocatable = {"cpu": "96", "memory": "768Gi", "nvidia.com/gpu": str(_GPUS), "pods": "110"}
@@ -33,17 +35,20 @@ def make_cluster(nodes: int, chance: random.Random) -> list[Object]:
             {"apiVersion": "v1", "kind": "Node", "metadata": {"name": node}, "status": {"allocatable": allocatable}}
         )
         while free:
-            gpus = min(free, chance.choice((1, 1, 1, 2)))
+            team, gpus = chance.choice(busy), min(free, chance.choice((1, 1, 1, 2)))
             pods = 2 if 2 * gpus <= free and chance.random() < 0.2 else 1
-            objects += _make_job(f"training-{number}-{free}", chance.choice(busy), node, gpus, pods)
+            objects += _make_job(f"training-{number}-{free}", f"team-{team}", node, gpus, pods)
+            used[team // 3 % departments] += gpus * pods
             free -= gpus * pods
-        objects += _make_job(f"service-{number}", chance.choice(busy), node, 0, 1)
+        objects += _make_job(f"service-{number}", f"team-{chance.choice(busy)}", node, 0, 1)
         for batch in range(chance.randint(6, 12)):
-            objects += _make_job(f"batch-{number}-{batch}", chance.choice(busy), node, 0, 1)
-    objects += _make_job("waiting", idle[0], "", _GPUS // 2, 1)
+            objects += _make_job(f"batch-{number}-{batch}", f"team-{chance.choice(busy)}", node, 0, 1)
+    for name, department_gpus, gpus in (("hard", max(used), _GPUS), ("easy", min(used), 2)):
+        objects.append(_make_queue(name, f"department-{used.index(department_gpus)}", gpus))
+        objects += _make_job(name, name, "", gpus, 1)
     for number in range(nodes * 2 // 3):
-        team = chance.choice((*idle[1:], *busy))
-        objects += _make_job(f"pending-{number}", team, "", chance.choice((1, 2, 4)), chance.choice((1, 1, 2)))
+        queue = f"team-{chance.randrange(teams)}"
+        objects += _make_job(f"pending-{number}", queue, "", chance.choice((1, 2, 4)), chance.choice((1, 1, 2)))
     return objects
 
 
@@ -58,13 +63,13 @@ def _make_queue(name: str, parent: str, gpus: int) -> Object:
     }
 
 
-def _make_job(name: str, team: int, node: str, gpus: int, pods: int) -> Iterator[Object]:
+def _make_job(name: str, queue: str, node: str, gpus: int, pods: int) -> Iterator[Object]:
     """Yield a gang and its pods, which are pending if they have no node."""
     yield {
         "apiVersion": "scheduling.run.ai/v2alpha2",
         "kind": "PodGroup",
         "metadata": {"name": name, "namespace": "ml"},
-        "spec": {"queue": f"team-{team}", "priorityClassName": "train", "minMember": pods},
+        "spec": {"queue": queue, "priorityClassName": "train", "minMember": pods},
     }
     requests = {"cpu": str(2 + 4 * gpus), "memory": f"{8 + 32 * gpus}Gi", "nvidia.com/gpu": str(gpus)}
     containers = [{"name": "main", "resources": {"requests": requests}}]

@@ -9,7 +9,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from benchmarks.commands.calls import is_ready, time_grpc, time_http
-from benchmarks.commands.queue_inputs import JOB, QUEUE, RUNNING_POD, make_cluster
+from benchmarks.commands.queue_inputs import EASY_JOB, HARD_JOB, QUEUE, RUNNING_POD, make_cluster
 from benchmarks.commands.sides import Side
 from benchmarks.commands.timing import Plan, Result, Sample, Work
 from pinfold.proto.queues_v1_pb2 import CheckResizeRequest, GetQueueRequest
@@ -26,16 +26,19 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
     path.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
 
     def command(name: str, *options: str, shows: str, compare: bool = False) -> _Sampler:
+        """Return the sampler of a subcommand. Status 1 means that a job stays pending."""
         return lambda side: plan.time_command(
-            side, "pinfold", "queues", name, path, *options, shows=shows, compare=compare
+            side, "pinfold", "queues", name, path, *options, statuses=(0, 1), shows=shows, compare=compare
         )
 
-    resize = command("check-resize", "--pod", RUNNING_POD, "--set", "main.cpu=3", shows="admitted")
-    reclaim = command("reclaim", "--job", JOB, "-o", "json", shows='"action": "reclaimed"', compare=True)
+    resize = command("check-resize", "--pod", RUNNING_POD, "--set", "main.cpu=3", shows="admitted: ")
+    hard = command("reclaim", "--job", HARD_JOB, "-o", "json", shows='"candidates"', compare=True)
+    easy = command("reclaim", "--job", EASY_JOB, "-o", "json", shows='"action": "reclaimed"', compare=True)
     works = [
         Work("`queues status`", label, command("status", shows=QUEUE)),
         Work("`queues check-resize`", label, resize, is_minor=True),
-        Work("`queues reclaim`", label, reclaim, share=None if size == "small" else 0.25),
+        Work("`queues reclaim` of two GPUs", label, easy, is_minor=True),
+        Work("`queues reclaim` of a node", label, hard, share=None if size == "small" else 0.25),
     ]
     if size != "large":  # there, it repeats the work of `reclaim`, which takes most of a minute
         simulate = command("simulate", "--rounds", "1", "-o", "json", shows='"kind": "reclaimed"', compare=True)
@@ -77,7 +80,7 @@ def _list_queries(stack: ExitStack, objects: Path, size: str, label: str) -> lis
     )
     bodies: dict[str, object] = {**dict.fromkeys(pages), "/v1/check-resize": {"pod": RUNNING_POD, "set": resize}}
     if size == "small":  # these run the search that the commands measure at the larger sizes
-        bodies |= {"/v1/reclaim": {"job": JOB}, "/v1/simulate": {"rounds": 1}}
+        bodies |= {"/v1/reclaim": {"job": HARD_JOB}, "/v1/simulate": {"rounds": 1}}
     requests = {
         "ListQueues": b"",
         "GetQueue": GetQueueRequest(name=QUEUE).SerializeToString(),

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,8 +30,8 @@ class Side:
     home: Path
     environment: Mapping[str, str]
 
-    def run(self, *command: str | Path, status: int = 0, shows: str = "", **variables: str) -> str:
-        """Run a command and return its output. Raises WrongResultError unless it has this status and shows this text."""
+    def run(self, *command: str | Path, statuses: Sequence[int] = (0,), shows: str = "", **variables: str) -> str:
+        """Run a command and return its output. Raises WrongResultError unless it ends and prints as expected."""
         done = subprocess.run(
             command,
             env={**self.environment, **variables},
@@ -42,9 +42,9 @@ class Side:
             timeout=TIMEOUT_SECONDS,
             check=False,
         )
-        if done.returncode != status or shows not in done.stdout:
+        if done.returncode not in statuses or shows not in done.stdout:
             raise WrongResultError(
-                f"{self.version}: `{' '.join(map(str, command))}` must exit with {status} and show {shows!r}, "
+                f"{self.version}: `{' '.join(map(str, command))}` must exit with {statuses} and show {shows!r}, "
                 f"but exited with {done.returncode}: {done.stdout[-1500:]}{done.stderr[-1500:]}"
             )
         return done.stdout

@@ -78,11 +78,11 @@ class Plan:
         return random.Random(f"{self.seed} {subject}")
 
     def time_command(
-        self, side: Side, *command: str | Path, status: int = 0, shows: str = "", compare: bool = False
+        self, side: Side, *command: str | Path, statuses: Sequence[int] = (0,), shows: str = "", compare: bool = False
     ) -> Sample:
         """Run a command once. With `compare`, both sides must print the same."""
         began = self.read_clock()
-        output = side.run(*command, status=status, shows=shows)
+        output = side.run(*command, statuses=statuses, shows=shows)
         return Sample(self.read_clock() - began, output if compare else None)
 
     def read_clock(self) -> float:

@@ -18,14 +18,14 @@ SIDES = [Side("new", Path(), {}), Side("old", Path(), {})]
 
 @pytest.mark.long
 def test_selected_work_is_measured_on_a_real_agent_and_accountant() -> None:
-    only = "first `status`|`queues reclaim`|`ListQueues`|completion of a command"
+    only = "first `status`|reclaim` of a node|`ListQueues`|completion of a command"
     result = CliRunner().invoke(main, ["--quick", "--no-previous", "--only", only], catch_exceptions=False)
     assert result.exit_code == 0, result.stderr
     assert [line.split(" | ")[0] for line in result.stdout.splitlines()[2:]] == [
         "| `pinfold --help`",
         "| Completion of a command",
         "| The agent's CPU time for the first `status`",
-        "| `queues reclaim`",
+        "| `queues reclaim` of a node",
         "| The accountant's `ListQueues`",
     ]
 

@@ -15,6 +15,7 @@ from benchmarks.commands.node_inputs import SHAPES, grow_pods, make_pod, make_po
 from benchmarks.commands.sides import Side
 from benchmarks.commands.timing import Plan, Result, Sample, Work
 from benchmarks.daemon.big_node import precise_cpu_ms
+from benchmarks.harness.disks import disks
 from benchmarks.harness.row import Target
 from pinfold.proto.node_v1_pb2 import ExplainRequest
 from tests.harness.agents import TWO_SOCKETS
@@ -33,11 +34,12 @@ _MAJOR = (
 
 def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
     shape, chance = SHAPES[size], plan.make_random(f"node {size}")
-    machine, pods = write_machine(sides[0].home / f"machine-{size}", shape), make_pods(shape, chance)
+    pods = make_pods(shape, chance)
     grow_pods(resized := copy.deepcopy(pods), shape, chance)
     # This pod would fit an empty NUMA node, so `explain` searches for the pods that are in its way.
     wanted = json.dumps(make_pod("wanted", [1000 * (shape.cpus // shape.numa_nodes - 2), 2000], 1024))
     with ExitStack() as stack:
+        machine = write_machine(stack.enter_context(disks())["tmpfs"] / "machine", shape)
         agents = {}
         for side in sides:
             agent = agents[side.version] = Agent(side, size, machine, pods, resized, shape.waiting)

@@ -33,7 +33,7 @@ def call_grpc(socket: Path, method: str, request: bytes = b"") -> bytes:
     """Send a serialized request, and return the serialized response."""
     with grpc.insecure_channel(f"unix:{socket}", [("grpc.max_receive_message_length", -1)]) as channel:
         try:
-            response: bytes = channel.unary_unary(method)(request, timeout=TIMEOUT_SECONDS)
+            response: bytes = channel.unary_unary(method, None, None)(request, timeout=TIMEOUT_SECONDS)
         except grpc.RpcError as error:
             raise WrongResultError(f"{method} failed: {error.details()}") from error
     return response

@@ -58,7 +58,7 @@ def measure_rejected_pod(plan: Plan, sides: Sequence[Side], size: str) -> Iterat
     """Measure a pod with 100 and with 400 containers, which the sample machine rejects."""
     if size != "medium":
         return
-    samplers = {
+    samplers: dict[str, _Sampler] = {
         "`explain` of a rejected pod": _command(plan, "explain --sample {}/manifests/0000.yaml", 1, "crowded"),
         "`replay --check` of a rejected pod": partial(_replay, plan),
     }

@@ -53,7 +53,7 @@ def _complete(plan: Plan, line: str, expected: str, side: Side) -> Sample:
 def _find_slowest_help(plan: Plan, side: Side) -> list[str]:
     """Time the help of every command in this side's reference once, and return the slowest command."""
     reference = (side.home / "tree/docs/reference/commands.md").read_text()
-    commands = [name.split() for name in re.findall(r"^#+ pinfold (.+)$", reference, re.MULTILINE)]
+    commands: list[list[str]] = [name.split() for name in re.findall(r"^#+ pinfold (.+)$", reference, re.MULTILINE)]
     return max(commands[:1] if plan.quick else commands, key=lambda words: _time_help(plan, side, words).value)
 
 

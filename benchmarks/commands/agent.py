@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,10 +11,12 @@ from pathlib import Path
 from benchmarks.commands.calls import call_grpc, is_ready
 from benchmarks.commands.node_inputs import Object, make_config, write_manifests
 from benchmarks.commands.sides import Side
+from benchmarks.harness.problems import WrongResultError
 from pinfold.proto.node_v1_pb2 import StatusResponse
 from tests.harness.ports import reserve_port
 
 NODE_SERVICE = "/pinfold.node.v1.Node"
+_RESIZE_SECONDS = 120.0  # allows for a busy machine
 
 
 class Agent:
@@ -35,24 +38,27 @@ class Agent:
 
     def start(self) -> None:
         """Start the agent unless it runs."""
-        if self.pid:
-            return
-        if not (self.directory / "state").exists():
+        if not self.pid:
             write_manifests(self.directory / "manifests", self._pods)
-            self._serve(waiting=0)
-            if not self._waiting:
-                return
-            self.close()
-            write_manifests(self.directory / "manifests", self._resized)
-        self._serve(self._waiting)
+            server = self.side.serve("pinfold", "run", "--config", self.config, is_ready=lambda: self._has_decided(0))
+            self.pid = self._running.enter_context(server)
+            self._change_pods(self._resized, self._waiting)
+
+    def repeat_resizes(self) -> None:
+        """Withdraw the resizes and request them again, so that the agent has explained none of them."""
+        self._change_pods(self._pods, 0)
+        self._change_pods(self._resized, self._waiting)
 
     def close(self) -> None:
         self._running.close()
-        self.pid = 0
 
-    def _serve(self, waiting: int) -> None:
-        server = self.side.serve("pinfold", "run", "--config", self.config, is_ready=lambda: self._has_decided(waiting))
-        self.pid = self._running.enter_context(server)
+    def _change_pods(self, pods: Sequence[Object], waiting: int) -> None:
+        write_manifests(self.directory / "manifests", pods)
+        end = time.monotonic() + _RESIZE_SECONDS
+        while not self._has_decided(waiting):
+            if time.monotonic() > end:
+                raise WrongResultError(f"{self.side.version}: the agent does not have {waiting} deferred resizes")
+            time.sleep(0.2)
 
     def _has_decided(self, waiting: int) -> bool:
         """Ask the node service, because `pinfold status` must not have run before it is measured."""

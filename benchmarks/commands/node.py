@@ -125,11 +125,10 @@ def _command(plan: Plan, arguments: str, status: int = 0, shows: str = "") -> _S
 
 
 def _measure_first_status(agent: Agent) -> Sample:
-    """Stop the agent afterwards, so that the next sample finds nothing that this one has computed."""
     began = precise_cpu_ms(agent.pid)
     agent.side.run("pinfold", "status", _CONTROL.format(agent.directory), shows="pinned-0000")
     used = precise_cpu_ms(agent.pid) - began
-    agent.close()
+    agent.repeat_resizes()
     return Sample(used)
 
 

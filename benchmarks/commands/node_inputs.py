@@ -98,4 +98,7 @@ def write_manifests(directory: Path, pods: Sequence[Object]) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     for first in range(0, len(pods), _PODS_PER_FILE):
         text = "\n---\n".join(map(json.dumps, pods[first : first + _PODS_PER_FILE]))
-        (directory / f"{first:04}.yaml").write_text(text)
+        path = directory / f"{first:04}.yaml"
+        if not path.exists() or path.read_text() != text:
+            (directory / ".new").write_text(text)
+            (directory / ".new").rename(path)

@@ -23,10 +23,8 @@ def make_cluster(nodes: int, chance: random.Random) -> list[Object]:
         {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "train"}, "value": 50},
         _make_queue("company", "", nodes * _GPUS),
     ]
-    for number in range(departments):
-        objects.append(_make_queue(f"department-{number}", "company", nodes * _GPUS // departments))
-    for team in range(teams):
-        objects.append(_make_queue(f"team-{team}", f"department-{team // 3 % departments}", 2 if team % 3 else 4))
+    objects += [_make_queue(f"department-{n}", "company", nodes * _GPUS // departments) for n in range(departments)]
+    objects += [_make_queue(f"team-{n}", f"department-{n // 3 % departments}", 2 if n % 3 else 4) for n in range(teams)]
     used = [0] * departments
     for number in range(nodes):
         node, free = f"node-{number}", _GPUS

@@ -118,17 +118,15 @@ class ReportWriter:
                 get_pod_problem=self._find_pod_problem,
             )
             node.parts.append(_ReportPart(topology))
-        for annotation, enabled in (
-            (PLACEMENT, options.placement),
-            (NOT_PINNED, options.unplaced),
-            (SHORTAGE, options.unplaced),
-            (STATUS, options.status),
-        ):
-            if enabled:
-                writer = PodAnnotationWriter(annotation, pods.server, options, pods.reports, clock, on_conflict)
-                pods.parts.append(_ReportPart(writer))
-                if annotation is STATUS:
-                    self._status_part = pods.parts[-1]
+        shared = pods.server, options, pods.reports, clock, on_conflict
+        status = PodAnnotationWriter(STATUS, *shared) if options.status else None
+        if options.placement:
+            pods.parts.append(_ReportPart(PodAnnotationWriter(PLACEMENT, *shared, passenger=status)))
+        if options.unplaced:
+            pods.parts += [_ReportPart(PodAnnotationWriter(each, *shared)) for each in (NOT_PINNED, SHORTAGE)]
+        if status is not None:
+            self._status_part = _ReportPart(status)
+            pods.parts.append(self._status_part)
         self._channels = node, pods
         self._parts = [*node.parts, *pods.parts]
         self.workers = [

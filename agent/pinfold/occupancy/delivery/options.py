@@ -33,6 +33,8 @@ class WriterOptions:
     pods_per_second: float = 50.0
     # how long a shortage lasts before the pod is annotated, so that a wait for a neighbor's decrease causes no write
     delay_seconds: float = 10.0
+    # how long a new pod without exclusive resources waits for its first annotations, and again once it runs
+    start_seconds: float = 3.0
     # how long the pod watch gets to show a write, before another value that it shows counts as another program's
     watch_lag_seconds: float = 5.0
 

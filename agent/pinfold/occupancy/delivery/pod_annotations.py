@@ -3,13 +3,16 @@
 Each merge patch includes the pod's UID, so it never affects a new pod with the same name. An annotation that another program
 has copied, changed or removed is corrected when the pod watch or a resync shows it. If that program writes it again, the
 conflict is reported, and each further correction waits longer.
+
+The kubelet handles one update of a pod each second, and a patch is such an update. In a pod's first seconds, it delays a resize.
+So the status shares a patch with the placement, and a pod without exclusive resources gets that patch after its start.
 """
 
 from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -20,6 +23,7 @@ from urllib.parse import quote
 from pinfold.errors import AgentError
 from pinfold.model.derived import IncrementalCache
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION, STATUS_ANNOTATION
+from pinfold.model.state import PodPhase
 from pinfold.model.text.plurals import format_count
 from pinfold.occupancy.delivery.newest_report import ReportMailbox
 from pinfold.occupancy.delivery.options import (
@@ -145,6 +149,7 @@ class PodAnnotationWriter:
     """Keeps one annotation up to date on all pods of a node.
 
     on_conflict: called when another program begins to compete for the annotation, or updates begin to be denied.
+    passenger: the writer of another annotation in the same thread, whose changes are added to the patches of this one.
     """
 
     def __init__(
@@ -155,7 +160,9 @@ class PodAnnotationWriter:
         reports: ReportMailbox,
         clock: Callable[[], float],
         on_conflict: Callable[[AgentError], None],
+        passenger: PodAnnotationWriter | None = None,
     ) -> None:
+        self._passenger = passenger
         self._annotation = annotation
         self._server = server
         self._options = options
@@ -175,6 +182,7 @@ class PodAnnotationWriter:
         self._unconfirmed: set[str] = set()  # pods whose last update has failed, but may have been applied
         self._retries: dict[str, tuple[float, int]] = {}  # the next retry time and the number of attempts
         self._add_at: dict[str, float] = {}  # when the delay ends, for the pods that lack the annotation
+        self._starts: dict[str, tuple[PodPhase, float]] = {}  # of starting pods: the phase, and the end of its wait
         self._denied: dict[str, AgentError] = {}
         self._changes: dict[str, _ForeignChanges] = {}
         self._overwritten: dict[str, Values] = {}  # the values that are to be restored after such a change
@@ -269,9 +277,11 @@ class PodAnnotationWriter:
         due = [uid for uid, values in wanted.items() if values != known.get(uid, none) or uid in self._retries]
         if self._annotation is STATUS:
             due = [uid for uid in due if uid in self._retries or not self._lacks_only_verified(uid, wanted[uid])]
+        lacking = [uid for uid in due if wanted[uid] != none and known.get(uid, none) == none]
         if self._annotation.is_delayed:
-            lacking = [uid for uid in due if wanted[uid] != none and known.get(uid, none) == none]
             self._add_at = {uid: self._add_at.get(uid, self._clock() + self._options.delay_seconds) for uid in lacking}
+        else:
+            self._wait_for_starts(report, lacking)
         # a new value is no correction, and so does not wait
         self._overwritten = {uid: wanted[uid] for uid in due if self._overwritten.get(uid) == wanted[uid]}
         for uid in due:
@@ -285,9 +295,24 @@ class PodAnnotationWriter:
             if self._clock() > turn_ends:
                 self.has_backlog = True
                 return
-            self._patch_annotation(uid, wanted.get(uid, none))
+            self._patch_annotation(report, uid, wanted.get(uid, none))
             if uid not in wanted:
                 self._forget_pod(uid)
+
+    def _wait_for_starts(self, report: Occupancy, lacking: Iterable[str]) -> None:
+        """Postpone the first value of each starting pod that has no exclusive resources, and lacks none."""
+        earlier, self._starts = self._starts, {}
+        for uid in lacking:
+            pod = report.pods[uid]
+            is_starting = pod.phase is PodPhase.ADMITTED or uid in earlier
+            if is_starting and not (pod.held or pod.devices or pod.unplaced):
+                is_same_phase = uid in earlier and earlier[uid][0] is pod.phase
+                ends = earlier[uid][1] if is_same_phase else self._clock() + self._options.start_seconds
+                self._starts[uid] = pod.phase, ends
+        for uid in earlier.keys() - self._starts.keys():
+            if self._retries.get(uid) == (earlier[uid][1], 0):
+                del self._retries[uid]
+        self._add_at = {uid: ends for uid, (_, ends) in self._starts.items()}
 
     def _lacks_only_verified(self, uid: str, wanted: Values) -> bool:
         """An agent that starts can check a pod's cgroups before a source lists the pod. That is worth no update."""
@@ -422,7 +447,7 @@ class PodAnnotationWriter:
         delay = backoff_seconds(attempts, max_backoff_seconds=_MIRROR_BACKOFF_SECONDS, initial_backoff_seconds=1.0)
         self._mirrors[uid], self._retries[uid] = None, (self._clock() + delay, attempts + 1)
 
-    def _patch_annotation(self, uid: str, values: Values) -> None:
+    def _patch_annotation(self, report: Occupancy, uid: str, values: Values) -> None:
         is_current = values == self._values.get(uid, self._none) and uid not in self._unconfirmed
         if is_current or uid in self._absent or uid in self._given_up:
             self._retries.pop(uid, None)
@@ -444,21 +469,28 @@ class PodAnnotationWriter:
         namespace, name = self._names[uid]
         self._reports.sleep_unless_stopped(self._next_write - self._clock())
         self._next_write = self._clock() + 1 / self._options.pods_per_second
-        keys = zip(self._annotation.keys, self._values.get(uid, self._none), values, strict=True)
-        annotations = {key: new for key, old, new in keys if old != new or uid in self._unconfirmed}
+        updates = {self: values}
+        if self._passenger is not None and not tries and (carried := self._passenger._find_change(report, uid)):
+            updates[self._passenger] = carried
+        annotations: dict[str, str | None] = {}
+        for writer, new in updates.items():
+            annotations |= writer._begin_update(uid, (namespace, name), new)
         patch = encode_body({"metadata": {"uid": object_uid, "annotations": annotations}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
-        self._watched.discard(uid)  # it predates this write
         try:
             self._server.send("PATCH", path, patch, "application/merge-patch+json", query, limit=MAX_ANSWER)
         except AccessError as error:
             if isinstance(error, StatusError) and is_pod_update_denied(error):
-                self._schedule_retry_after_denial(uid, error, tries)
+                if len(updates) > 1:  # separate patches show which annotation is denied
+                    self._retries[uid] = self._clock(), 1
+                else:
+                    self._schedule_retry_after_denial(uid, error, tries)
                 return
             if not isinstance(error, StatusError) or error.status not in _POD_CHANGED:
                 self._retries[uid] = self._clock(), tries + 1
                 if not isinstance(error, StatusError) or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-                    self._unconfirmed.add(uid)
+                    for writer in updates:
+                        writer._unconfirmed.add(uid)
                 raise
             self._retries.pop(uid, None)
             if uid in self._mirrors:  # the kubelet recreates it
@@ -468,6 +500,25 @@ class PodAnnotationWriter:
             else:
                 self._absent.add(uid)  # a manifest pod, a deleted pod, or a different pod with the same name
             return
+        for writer, new in updates.items():
+            writer._record_update(uid, new)
+
+    def _find_change(self, report: Occupancy, uid: str) -> Values | None:
+        """Return a pod's new values for another writer's patch; None if there are none, or they need a patch of their own."""
+        if uid not in report.pods or uid in self._changes or self._retries.get(uid, (0.0, 0))[1]:
+            return None
+        values = self._annotation.values(report, uid)
+        is_current = values == self._values.get(uid, self._none) or self._lacks_only_verified(uid, values)
+        return None if is_current else values
+
+    def _begin_update(self, uid: str, name: tuple[str, str], values: Values) -> dict[str, str | None]:
+        """Return the annotations that a patch must set."""
+        self._names.setdefault(uid, name)
+        self._watched.discard(uid)  # it predates this write
+        keys = zip(self._annotation.keys, self._values.get(uid, self._none), values, strict=True)
+        return {key: new for key, old, new in keys if old != new or uid in self._unconfirmed}
+
+    def _record_update(self, uid: str, values: Values) -> None:
         self._retries.pop(uid, None)
         self._denied.pop(uid, None)
         if self._overwritten.pop(uid, None) is None:

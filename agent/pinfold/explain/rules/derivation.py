@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import accumulate
 from typing import TypeVar
 
@@ -399,7 +400,7 @@ def nearest_fit(
     return None
 
 
-@dataclass(slots=True)
+@dataclass
 class _SizeSearch:
     """Trial admissions of a pod with one request changed. Amounts are CPUs or bytes, and the name "" is the pod level."""
 
@@ -408,6 +409,14 @@ class _SizeSearch:
     judge: Judge
     thresholds: Mapping[str, Sequence[int]]
     trials: int = 0
+
+    @cached_property
+    def _totals(self) -> Mapping[str, Quantity]:
+        return aggregate_container_requests(self.pod, SizingOptions())
+
+    @cached_property
+    def _whole_cpus(self) -> int:
+        return most_at_once([(container.kind, exclusive_cpus(container)) for container in self.pod.containers])
 
     def fits(self, name: str, resource: str, amount: int) -> bool:
         if self.trials >= MAX_SIZE_TRIALS:
@@ -418,11 +427,10 @@ class _SizeSearch:
     def list_starts(self, name: str, resource: str, asked: int, step: int) -> list[int]:
         """Return the multiples of `step` at which a range of admitted amounts can begin, in ascending order."""
         thresholds = self.thresholds.get(resource, ())
-        total = aggregate_container_requests(self.pod, SizingOptions()).get(resource, ZERO)
+        total = self._totals.get(resource, ZERO)
         starts = {1, *thresholds}
         if name:  # in scope pod, the other containers count toward a threshold; their fractional CPUs do not
-            whole = most_at_once([(container.kind, exclusive_cpus(container)) for container in self.pod.containers])
-            others = (whole if resource == "cpu" else total.value()) - asked
+            others = (self._whole_cpus if resource == "cpu" else total.value()) - asked
             starts.update(threshold - others for threshold in thresholds)
         else:  # a pod-level request covers its containers, and may have to leave a pod shared pool
             starts.update((total.value(), total.value() + 1))

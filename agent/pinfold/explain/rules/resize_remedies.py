@@ -188,7 +188,7 @@ class RemedyFinder:
 
     def _start_run(self, managers: Managers, state: State) -> Reconciliation:
         seen = Observation(devices=self._devices)
-        return Reconciliation(managers, self._node, state, seen, state, self._amounts)
+        return Reconciliation(managers, self._node, state, seen, state, self._amounts, needs_messages=False)
 
 
 def _is_resized(run: Reconciliation, uid: str) -> bool:

@@ -121,7 +121,7 @@ class WaitingPods:
 
     def _retry_admitted_pods(self, handlers: Handlers) -> State:
         state = self.state
-        if not (uids := [uid for uid, record in state.pods.items() if _describe_wait(record) != _NO_WAIT]):
+        if not (uids := [uid for uid, record in state.pods.items() if _may_be_outdated(record)]):
             return state
         pods = dict(state.pods)
         for uid in uids:  # one by one, so that a pod that would fit now changes nothing for the others
@@ -181,7 +181,10 @@ def repeat_admission(run: Reconciliation, rejection: RejectedPod) -> RejectedPod
     return replace(rejection, reason=result.reason, message=result.message, hint=result.hint)
 
 
-_NO_WAIT = (False, False, False)
+def _may_be_outdated(record: PodRecord) -> bool:
+    """The loop itself retries a short allocation after every change of the allocations (`retry_after_allocations`)."""
+    is_deferred = record.resize.state is ResizeState.DEFERRED and not admitted_by_kubelet(record.source)
+    return is_deferred or record.unplaced is not None
 
 
 def _describe_wait(record: PodRecord) -> tuple[bool, bool, bool]:

@@ -27,7 +27,7 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.growth import limit_request
 from pinfold.policies.memorymanager.init_blocks import find_init_requests
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.peak import find_init_shortage
+from pinfold.policies.peak import find_init_shortage, list_init_containers
 from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.rejection import RejectionError, SMTAlignmentError
 from pinfold.policies.resize.pinned import PinnedResize, ResizeRejectionError, alone, resize_freely
@@ -117,15 +117,26 @@ def _own_managers(managers: Managers, grants: Grants, record: PodRecord) -> Mana
 
 
 def _resize_partly(managers: Managers, grants: Grants, record: PodRecord, devices: PodDevices | None) -> PinnedResize:
-    """Apply the decreases, then each increase of memory that fits, and then each increase of CPUs that fits."""
+    """Apply the decreases, then each increase of memory that fits, and then each increase of CPUs that fits.
+
+    Call this only after `resize_completely` has failed. No attempt that has failed is repeated.
+    """
     asked = find_requests(managers, grants, record)
     reached = _without_increases(_own_managers(managers, grants, record), grants, record.pod, asked)
     result = PinnedResize(grants, {})
+    is_pod_level = record.pod.uid in grants.cpu.pod_entries or record.pod.uid in grants.memory.pod_entries
+    # For other pods, `is_partial` does not change whether a size fits.
+    failed = [] if is_pod_level or list_init_containers(record.pod) else [(asked, grants)]
 
     def attempt(target: ExclusiveRequests) -> None:
         nonlocal reached, result
-        with suppress(ResizeRejectionError):
+        if (target, result.grants) in failed:
+            return
+        try:
             step = _resize_to(managers, result.grants, record, target, devices, is_partial=True)
+        except ResizeRejectionError:
+            failed.append((target, result.grants))
+        else:
             result = PinnedResize(step.grants, {**result.affinities, **step.affinities})
             reached = target
 

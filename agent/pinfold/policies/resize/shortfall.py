@@ -18,6 +18,7 @@ from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.init_blocks import find_init_requests
 from pinfold.policies.memorymanager.static import release
+from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import OutOfResource
 from pinfold.policies.peak import find_init_shortage, find_peak, list_init_containers
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
@@ -36,6 +37,20 @@ def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shor
         *_compute_cpu_shortfalls(restrict_for_pod(managers, grants, pod)[-1], grants, pod, asked),
         *_compute_memory_shortfalls(managers, grants, pod, asked),
     )
+
+
+def surely_lacks_cpus(managers: Managers, grants: Grants, pod: Pod) -> bool:
+    """Return whether counting shows that a pod with exclusive CPUs cannot grow to this size. False proves nothing."""
+    manager, held = managers.cpu, grants.cpu.held_by(pod.uid)
+    if manager is None or not held or pod.uid in grants.cpu.pod_entries or list_init_containers(pod):
+        return False
+    total = sum(exclusive_requests(pod, managers.gates).cpus.values())
+    free = manager.unallocated_cpus(grants.cpu) - manager.reserved
+    own = (numa_nodes_of(manager.topology, held) or 0) | nodes_of(charged_blocks(grants.memory, pod.uid))
+    is_plain = own.bit_count() == 1 and not (manager.isolated or manager.options.align_by_socket)
+    if is_plain and required_numa_nodes(managers, free, own, total) == own:
+        free &= cpus_of_numa_nodes(manager, own)
+    return total > len(held) + len(free)
 
 
 def _compute_cpu_shortfalls(

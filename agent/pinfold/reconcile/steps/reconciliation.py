@@ -83,6 +83,7 @@ class Reconciliation:
     # the edits that a handler applies itself, ahead of the resizes
     postponed: list[tuple[AdmissionHandler[Reconciliation], DesiredPod]] = field(default_factory=list)
     adviser: Adviser | None = None  # the reconcile loop has none, because a container's start waits for it
+    needs_messages: bool = True  # False in a trial, which skips the waiting resizes that surely fail again
     tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES  # by how much a NUMA node's allocations may exceed its memory
     obstacles: dict[str, Difference] = field(default_factory=dict)  # by UID: why an allocation could not be resized
 

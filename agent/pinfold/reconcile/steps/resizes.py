@@ -7,7 +7,7 @@ from functools import partial
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import Grants, Obligation, PodPhase, PodRecord, ResizeState
-from pinfold.policies.differences import Difference, Reason
+from pinfold.policies.differences import Difference, Reason, find_differences
 from pinfold.policies.grants import (
     holds,
 )
@@ -19,7 +19,7 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.decide import ResizeResult, decide_resize, retry_order
 from pinfold.policies.resize.granted import resize_granted, unpin_ineligible
-from pinfold.policies.resize.shortfall import pinned_shortfall
+from pinfold.policies.resize.shortfall import pinned_shortfall, surely_lacks_cpus
 from pinfold.policies.resize.state import answered
 from pinfold.reconcile import resize_events
 from pinfold.reconcile.beside_kubelet import (
@@ -60,6 +60,8 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
             continue
         if not retry and record.resize.state is ResizeState.INFEASIBLE and record.resize.reason != OVER_QUEUE:
             continue
+        if is_deferred and _is_futile(run, record):
+            continue
         if message := run.seen.over_queue.get(record.pod.namespaced_name):
             _reject_resize(run, record, ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, message))
         elif _try_resize(run, record, trigger if is_deferred else ""):
@@ -75,16 +77,29 @@ def adjust_allocations(run: Reconciliation, *, retry: bool) -> None:
     records = run.pod_records_in_scope()
     due = [uid for uid, record in records.items() if uid in run.accepted or (retry and has_wrong_size(record))]
     while due:
-        before = run.state.grants
+        before, skipped = run.state.grants, set()
         for uid in in_serving_order(run, due):
             record = run.state.pods[uid]
-            if record.unplaced is None and record.phase is not PodPhase.TERMINATING:
+            if record.degraded_reason == Reason.RESIZE_SHORT and _is_futile(run, record):
+                skipped.add(uid)
+            elif record.unplaced is None and record.phase is not PodPhase.TERMINATING:
                 _adjust_allocation(run, record)
-        run.update_marks(due)
+        run.update_marks([uid for uid in due if uid not in skipped])
         if run.state.grants == before:
             return
         run.resized = True  # a later pod may have released what an earlier one needs
         due = [uid for uid in records if has_wrong_size(run.state.pods[uid])]
+
+
+def _is_futile(run: Reconciliation, record: PodRecord) -> bool:
+    """Return whether a trial can skip a waiting resize, because no part of it fits."""
+    if run.needs_messages:
+        return False
+    managers, grants = run.managers, run.state.grants
+    if not admitted_by_kubelet(record.source):
+        is_short = record.degraded is not None
+        return not is_short and surely_lacks_cpus(managers, grants, record.resize.desired or record.pod)
+    return surely_lacks_cpus(managers, grants, record.pod) and len(find_differences(managers, grants, record)) == 1
 
 
 def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:

@@ -49,6 +49,7 @@ from pinfold.podresources.encoding import Answers
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.reconcile.observation import Decision, Observation
 from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.process.cancellation import working_for
 from pinfold.support.process.own_weight import raise_own_cpu_weight
 from pinfold.support.servers.health import HealthCheckResult, SourceHealth, check_workers
 
@@ -140,7 +141,8 @@ class Daemon:
         try:
             response = self.inbox.submit_and_wait(method, params, caller)
         except RejectedPodError as error:
-            raise error.with_advice() from None
+            with working_for(caller.is_gone):
+                raise error.with_advice() from None
         if method == "release" and response["applied"]:
             warnings = self._outputs.after_release(self._state_manager.snapshot.state)
             return {**response, "warnings": warnings} if warnings else response

@@ -23,6 +23,7 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.start_waits import find_held_pods
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.process.cancellation import stop_if_abandoned
 
 
 class NodeStatus:
@@ -64,7 +65,13 @@ class NodeStatus:
         self.seen = Observation()  # the inputs of the last decision
         self.follows_pods = False  # whether that decision was saved, and knew the pods of all sources
         self.mispinned = 0  # cgroups that differed from the state after the last enforcement
-        self._waiting = WaitingPods(state_manager.managers, state_manager.node_capacity, state_manager.state, self.seen)
+        self._waiting = WaitingPods(
+            state_manager.managers,
+            state_manager.node_capacity,
+            state_manager.state,
+            self.seen,
+            before_trial=stop_if_abandoned,
+        )
 
     def check_containers(self, *, resync: bool, all_sources_synced: bool) -> None:
         """Find the containers that lack their allocation, or started without it. A resync also samples their counters."""
@@ -106,9 +113,8 @@ class NodeStatus:
         """Return the current view with the features' additions, but without problems."""
         manager = self._state_manager
         handlers = self._features.handlers
-        waiting = WaitingPods(
-            manager.managers, manager.node_capacity, manager.state, self.seen, manager.rejected, handlers
-        )
+        node = manager.managers, manager.node_capacity, manager.state
+        waiting = WaitingPods(*node, self.seen, manager.rejected, handlers, stop_if_abandoned)
         self._waiting = self._waiting.follow(waiting)
         target = manager.snapshot.enforcement_target
         lowered_limits = self._features.call("shared CPU limits", "view", self.shared_limits.list_shown, target)

@@ -6,7 +6,7 @@ cm/container_manager_linux.go, NewContainerManager).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import combinations
@@ -103,6 +103,8 @@ class Managers:
     min_shared_cpus: int = 0
     config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
     ignored_hint: PlacementHint | None = None  # set only for a decision that has failed with that hint
+    # Called before each attempt to admit or resize a pod. It may raise, to end a search that is no longer needed.
+    before_trial: Callable[[], None] = field(default=lambda: None, compare=False, repr=False)
 
     @property
     def online_isolated_cpus(self) -> CPUSet:

@@ -17,8 +17,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import TypeVar
 from urllib.parse import quote
 
@@ -42,6 +42,7 @@ from pinfold.proto import node_v1_pb2 as v1
 from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
 from pinfold.support.parsing.documents import MAX_BYTES
+from pinfold.support.process.cancellation import working_for
 from pinfold.support.servers.connections import NODE_SERVICE
 from pinfold.support.servers.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from pinfold.support.servers.loop import ServingLoop
@@ -294,7 +295,7 @@ class NodeService:
         self._server: grpc.aio.Server | None = None
         self._watchers = 0
         self._unread = UnreadResponseLimiter(UNREAD_BYTES)
-        self._explaining = asyncio.Lock()
+        self._explaining = ThreadPoolExecutor(1, "explain")  # one at a time: each costs at least as much as a decision
         self._waiting = 0
 
     @property
@@ -442,10 +443,14 @@ class NodeService:
         if self._waiting >= MAX_WAITING:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent Explain requests")
         self._waiting, is_over = self._waiting + 1, threading.Event()
+
+        def explain() -> list[v1.Explanation]:
+            with working_for(is_over.is_set):
+                explained = _explain_requested_pods(self._snapshots.read()[1].with_preview, request)
+                return [explanation_message(each.text, each.encoded, json.dumps(each.encoded)) for each in explained]
+
         try:
-            async with self._explaining:  # one at a time: each costs at least as much as a decision
-                view = self._snapshots.read()[1].with_preview
-                explained = await asyncio.to_thread(_explain_requested_pods, view, request, is_over)
+            messages = await asyncio.get_running_loop().run_in_executor(self._explaining, explain)
         except LookupError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error.args[0]))
         except AgentError as error:
@@ -454,8 +459,7 @@ class NodeService:
             )
         finally:
             self._waiting -= 1
-            is_over.set()  # a cancelled call leaves its thread running
-        messages = [explanation_message(each.text, each.encoded, json.dumps(each.encoded)) for each in explained]
+            is_over.set()
         return await self._serialize_response(v1.ExplainResponse(explanations=messages), context)
 
     async def _serialize_response(self, message: Message, context: Context) -> bytes:
@@ -506,7 +510,7 @@ def _decode_requested_pods(view: NodeView, manifest: bytes) -> tuple[Sequence[De
     return described, [f"not checked: {error} ({error.hint})" for error in errors[:MAX_EXPLAINED]]
 
 
-def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over: threading.Event) -> list[Explanation]:
+def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest) -> list[Explanation]:
     """Explain the allocation decision for a pod given by name, or for each pod in a manifest.
 
     Raises LookupError if the name is unknown, or AgentError if the manifest is invalid.
@@ -521,13 +525,12 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over:
         raise _TooManyManifestsError(
             f"the manifest has too many pods: {len(described)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
         )
-    pods = takewhile(lambda _: not is_over.is_set(), described)
     queues = view.preview_queues(view)
     explanations = explain_each(
-        view.managers,
+        view.query_managers,
         view.capacity,
         view.state,
-        pods,
+        described,
         devices=view.devices,
         queues=queues,
         rejected=view.rejected.values(),

@@ -34,6 +34,7 @@ from pinfold.reconcile.devices.assigned import alignment_notes
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import LocalWait
 from pinfold.status.formats.status_json import AgentCondition, Measurements, PodFacts, encode_status
+from pinfold.support.process.cancellation import stop_if_abandoned
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +67,11 @@ class NodeView(AgentRuntimeStatus):
     def with_preview(self) -> NodeView:
         """The view for `status` and `explain`. If the agent only observes, it has allocations that are not in force."""
         return self.preview or self
+
+    @property
+    def query_managers(self) -> Managers:
+        """The managers for a query's searches, which end when its client has gone."""
+        return replace(self.managers, before_trial=stop_if_abandoned)
 
     @property
     def advised_rejections(self) -> Mapping[str, RejectedPod]:
@@ -132,7 +138,7 @@ class NodeView(AgentRuntimeStatus):
                 notes += (f"CPU quotas are lowered, to share the pod's limit: {lowered}",)
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         found = explain(
-            self.managers,
+            self.query_managers,
             self.capacity,
             add_marks(self.state if self.waiting is None else self.waiting.shown_state, self.widened),
             pod,

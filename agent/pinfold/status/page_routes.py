@@ -13,6 +13,7 @@ from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
 from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
+from pinfold.support.process.cancellation import taking_turns
 from pinfold.support.servers.routes import Request, Response, Route
 from pinfold.topology.hardware import Topology
 
@@ -83,7 +84,7 @@ class StatusPage:
         return f"{self._process_id}-{version}"
 
     def _get_cached_body(self) -> tuple[int, str]:
-        with self._lock:
+        with taking_turns(self._lock):
             number, view = self._snapshots.read()
             if (inputs := (number, self._interference())) != self._inputs:
                 body, self._inputs = _render_page_body(view.with_preview, self._machine(), inputs[1]), inputs

@@ -26,6 +26,7 @@ from pinfold.pods.formats.pod_names import full_names
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.process.cancellation import taking_turns, working_for
 
 if TYPE_CHECKING:
     from pinfold.explain.snapshot import AdmissionSnapshot
@@ -46,10 +47,17 @@ class ControlQueries:
     started_seconds: float = field(default_factory=time.time)
     _calls: BoundedCalls = field(default_factory=BoundedCalls)
     _refreshing: threading.Lock = field(default_factory=threading.Lock)
-    _explaining: threading.Lock = field(default_factory=threading.Lock)
+    # One query of each kind at a time, because every busy thread takes a share of the interpreter from the loop and the gate.
+    _turns: Mapping[str, threading.Lock] = field(
+        default_factory=lambda: {kind: threading.Lock() for kind in ("status", "snapshot", "manifest", "pod")}
+    )
 
     def call(self, method: str, params: Mapping[str, Any], caller: Caller) -> Mapping[str, Any]:
         """Handle one query and return its response. Any AgentError is sent to the client unchanged."""
+        with working_for(caller.is_gone):
+            return self._answer(method, params, caller)
+
+    def _answer(self, method: str, params: Mapping[str, Any], caller: Caller) -> Mapping[str, Any]:
         if method == "interference":
             return self._get_interference_inputs(str(params.get("pod")))
         is_new_pod = method == "snapshot" or "manifest" in params
@@ -64,14 +72,17 @@ class ControlQueries:
         if method == "status":
             if failures := [problem for problem in parts.problems() if problem not in view.problems]:
                 view = replace(view, problems=(*view.problems, *failures))
-            return self._build_status(view, isolation)
+            with taking_turns(self._turns["status"]):
+                return self._build_status(view, isolation)
         if method == "snapshot":
             from pinfold.explain.snapshot import encode_snapshot
 
-            snapshot = encode_snapshot(self._take_snapshot(view))
+            with taking_turns(self._turns["snapshot"]):
+                snapshot = encode_snapshot(self._take_snapshot(view))
             label = "" if view.preview_queues(view) is None else view.queue_label
             return {"version": __version__, "snapshot": snapshot, "queueLabel": label}
-        found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
+        with taking_turns(self._turns["manifest" if is_new_pod else "pod"]):
+            found = self._explain_manifest(view, params) if is_new_pod else [_explain_pod(view, params)]
         return {"pods": [each.encode_all_forms() for each in found]}
 
     def _refresh(self, max_unit_age_seconds: float, caller: Caller, request: Mapping[str, bool]) -> None:
@@ -113,25 +124,20 @@ class ControlQueries:
 
         hugepages = self.get_snapshot().rules.options.free_hugepages()
         rejected = tuple(rejection for rejection in view.rejected.values() if rejection.claims_room)
+        managers = view.query_managers
         return AdmissionSnapshot(
-            view.managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label, rejected
+            managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label, rejected
         )
 
-    def _explain_manifest(self, view: NodeView, params: Mapping[str, Any], caller: Caller) -> list[Explanation]:
+    def _explain_manifest(self, view: NodeView, params: Mapping[str, Any]) -> list[Explanation]:
         """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
         text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
-        found = []
-        with self._explaining:
-            decoded = decode_templates(
-                text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
-            )
-            root = self.get_snapshot().rules.options.root
-            templates = (replace(each, desired=locate_device(each.desired, root)) for each in decoded.templates)
-            for each in self._take_snapshot(view).explain(templates, view.preview_queues(view)):
-                if caller.is_gone():
-                    raise RequestCancelledError("the client has disconnected")
-                found.append(each)
-        return found
+        decoded = decode_templates(
+            text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
+        )
+        root = self.get_snapshot().rules.options.root
+        templates = (replace(each, desired=locate_device(each.desired, root)) for each in decoded.templates)
+        return list(self._take_snapshot(view).explain(templates, view.preview_queues(view)))
 
     def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
         target = self.get_snapshot().enforcement_target

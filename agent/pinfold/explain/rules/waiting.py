@@ -7,7 +7,7 @@ The searches for advice run in the reader's thread. They are bounded, because th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -51,6 +51,9 @@ class WaitingPods:
     seen: Observation
     rejected: Mapping[str, RejectedPod] = field(default_factory=dict)
     handlers: Handlers = ()
+    before_trial: Callable[[], None] = lambda: (
+        None
+    )  # see `Managers`; a search that it ends is repeated by the next reader
     # by name: a rejection and its current form without advice. It depends only on the node, so it outlives other changes.
     repeated: dict[str, tuple[RejectedPod, RejectedPod]] = field(default_factory=dict)
     failures: dict[str, Problem] = field(default_factory=dict, init=False)  # of the searches so far, by their text
@@ -138,7 +141,7 @@ class WaitingPods:
         hints = {}
         with self._containing_errors():
             finder = RemedyFinder(
-                self.managers,
+                self.start_run().managers,
                 self.node,
                 self.state,
                 self.seen.devices,
@@ -166,8 +169,8 @@ class WaitingPods:
 
     def start_run(self) -> Reconciliation:
         """Return a reconciliation of this state for trials."""
-        state = self.state
-        return Reconciliation(self.managers, self.node, state, self.seen, state, PodAmounts(), rejected=self.rejected)
+        state, managers = self.state, replace(self.managers, before_trial=self.before_trial)
+        return Reconciliation(managers, self.node, state, self.seen, state, PodAmounts(), rejected=self.rejected)
 
 
 def repeat_admission(run: Reconciliation, rejection: RejectedPod) -> RejectedPod:

@@ -69,6 +69,7 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
 
     devices: the topology hints of the pod's devices, if known.
     """
+    managers.before_trial()
     asked = exclusive_requests(pod, managers.gates)
     if holds(grants, pod.uid):
         return AdmissionResult(True, grants, asked)

@@ -130,6 +130,7 @@ def resize_freely(
 
 
 def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
+    managers.before_trial()
     try:
         usual = _try_resize(managers, grants, pod, new_draft)
     except (RejectionError, NotEnoughCPUs) as rejection:

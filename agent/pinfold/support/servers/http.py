@@ -13,7 +13,8 @@ import logging
 import os
 import socket
 import ssl
-from collections.abc import Collection, Mapping
+import time
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -24,6 +25,7 @@ from urllib.parse import parse_qs
 import h11
 
 from pinfold.model.text.safe_text import visible
+from pinfold.support.process.cancellation import ClientGoneError, working_for
 from pinfold.support.servers.connections import HTTP
 from pinfold.support.servers.listener import Listener
 from pinfold.support.servers.loop import ServingLoop
@@ -46,6 +48,8 @@ from pinfold.support.servers.tls import ServerTLS, peer_groups, peer_name
 
 _LARGE_BODY = 64 * 1024  # bytes; only a few larger bodies are read concurrently, which limits total memory
 _HANDSHAKE_THREADS = 2
+# TCP does not show whether a client has gone or, like socat, has only finished sending. So its query gets this long.
+_HALF_CLOSED_SECONDS = 1.0
 _LINGER_SECONDS = 1.0
 _LINGER_BYTES = 16 * 1024 * 1024
 
@@ -134,7 +138,7 @@ class _Router:
         last = {name: found[-1] for name, found in values.items()}
         return Request(path, last, method, b"", peer, groups, token, VIA in headers.get("via", "")), length
 
-    async def dispatch(self, request: Request) -> Response:
+    async def dispatch(self, request: Request, has_client_closed: Callable[[], bool]) -> Response:
         """Dispatch a request to its route and return the response."""
         post = self._posts.get(request.path) if request.method == "POST" else None
         route, loop = self._routes.get(request.path), asyncio.get_running_loop()
@@ -147,9 +151,16 @@ class _Router:
             if isinstance(route, InlineRoute):
                 return route(request)
             if route is not None:
-                return await loop.run_in_executor(
-                    route.threads if isinstance(route, PooledRoute) else None, route, request
-                )
+                threads = route.threads if isinstance(route, PooledRoute) else None
+                patient_until = time.monotonic() + _HALF_CLOSED_SECONDS
+
+                def answer() -> Response:
+                    with working_for(lambda: time.monotonic() > patient_until and has_client_closed()):
+                        return route(request)
+
+                return await loop.run_in_executor(threads, answer)
+        except ClientGoneError as error:
+            return Response(f"{error}; {error.hint}\n", status=HTTPStatus.SERVICE_UNAVAILABLE, last=True)
         except Exception:
             log.exception("http request failed", extra={"facts": {"path": request.path}})
             return Response("internal error; see the agent's log\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
@@ -223,7 +234,9 @@ class _Connection:
                 await self._reject(guarded)
                 return False
             async with self._site.large if length > _LARGE_BODY else nullcontext():
-                response = await self._site.dispatch(await self._read_body(guarded, length))
+                response = await self._site.dispatch(
+                    await self._read_body(guarded, length), self._stream.has_client_closed
+                )
         except _RequestRejectedError as rejection:
             await self._reject(rejection.response)
             return False

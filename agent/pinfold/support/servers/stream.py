@@ -7,6 +7,7 @@ connection for each of thousands of nodes, and must stay responsive while they a
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 import ssl
 from collections.abc import Callable, Mapping
@@ -78,6 +79,14 @@ class Stream:
         if not isinstance(self._socket, ssl.SSLSocket):
             with suppress(OSError):  # the client has disconnected
                 self._socket.shutdown(socket.SHUT_WR)
+
+    def has_client_closed(self) -> bool:
+        """Return whether the client has closed the connection, or its sending side. Any thread may call this."""
+        if (descriptor := self._socket.fileno()) < 0:
+            return True
+        poll = select.poll()
+        poll.register(descriptor, select.POLLRDHUP)
+        return bool(poll.poll(0))
 
     def close(self) -> None:
         """Close the socket; if a TLS handshake is running in another thread, close it when that finishes."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import shutil
 import subprocess
@@ -389,3 +390,32 @@ def test_wait_command_does_not_wait_for_an_infeasible_resize(server: APIServer, 
 def test_wait_command_says_why_it_fails(user: User, arguments: str, status: int, message: str) -> None:
     done = user.kubectl("pinfold", *arguments.split())
     assert (done.returncode, done.stdout, message in done.stderr) == (status, "", True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "numbers"),
+    [
+        ("pods db7 -n team", [7]),
+        ("pods db7 db9 -n team", [7, 9]),
+        ("pods -n team", [5, 6, 7, 8, 9]),
+        ("pods -A -l pool=b", [8, 9]),
+        ("pods -A --field-selector spec.nodeName=n7", [7]),
+        ("nodes n7 n9", [7, 9]),
+        ("nodes -l pool=b", [8, 9]),
+        ("wait db7 db9 -n team", [7, 9]),
+    ],
+)
+def test_only_the_objects_of_the_shown_nodes_are_downloaded(tmp_path: Path, arguments: str, numbers: list[int]) -> None:
+    server = APIServer({"nodes": [], "noderesourcetopologies": [], "pods": []})
+    for number in range(60):
+        labels = {"pool": "b" if number in (8, 9) else "a"}
+        pod = replace(named(f"db{number}", guaranteed("2")), labels=labels)
+        worker = Worker(small(), replace(pod, namespace="team") if 5 <= number <= 9 else pod, name=f"n{number}")
+        server.objects["nodes"].append(worker.node(labels))
+        server.objects["noderesourcetopologies"].append(worker.topology(Heartbeat(time.time(), 60)))
+        server.objects["pods"] += [worker.pod(pod.name), agent_pod(worker.name)]
+    with user_of(server, tmp_path, packages.kubernetes()) as user:
+        shown = output(user, *arguments.split())
+    assert len(re.findall(r"\b(?:[Pp]inned|Ready)\b", shown)) == len(numbers)
+    sample = ("noderesourcetopologies", "n0")  # its list has the number of nodes
+    assert {int(re.sub(r"\D", "", name)) for kind, name in server.sent if (kind, name) != sample} == set(numbers)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
+from itertools import chain, islice
 from pathlib import Path
 
 import click
@@ -15,10 +16,7 @@ from pinfold.errors import AgentError, BadInputError
 from pinfold.occupancy.cluster.nodes import (
     Fleet,
     decode_object_name,
-    decode_published_topology,
     has_startup_taint,
-    index_agent_pods_by_node,
-    select_agent_pods,
     with_startup_taint,
 )
 from pinfold.parts.queues.formats.queue_objects import decode_node
@@ -26,7 +24,8 @@ from pinfold.pods.formats.workloads.pod_templates import DecodedTemplateFile
 from pinfold.support.output import print_line
 from pinfold.support.parsing.go_durations import duration
 from pinfold.support.progress import report_progress
-from pinfold.tools.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
+from pinfold.tools.kubectl.client import NODES, PODS, Kubectl, Selection
+from pinfold.tools.kubectl.fleet import fetch_fleet
 from pinfold.tools.kubectl.printer import Printer
 from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from pinfold.tools.kubectl.rules.output import (
@@ -37,10 +36,11 @@ from pinfold.tools.kubectl.rules.output import (
     build_pod_output,
     format_fit_summary,
 )
-from pinfold.tools.kubectl.rules.pods import decode_fleet_pod
+from pinfold.tools.kubectl.rules.pods import decode_fleet_pod, read_node_name
 from pinfold.tools.kubectl.rules.workloads import Workload, WorkloadError, decode_workloads
 from pinfold.tools.kubectl.waiting import PodWaiter
 
+_MAX_HELD_PODS = 2000  # undecoded, while the data of their nodes is read; more pods are taken to run on all nodes
 _POD_KINDS = ("pod", "pods", "po")
 
 
@@ -71,49 +71,25 @@ class Session:
     def kubectl(self) -> Kubectl:
         return Kubectl(self.flags, self.chunk_size)
 
-    def fetch_fleet(self, node_name: str = "") -> Fleet:
-        """Read the node status that the pinfold agents have published, and list the agent pods.
-
-        node_name: read only this node's data; "" for all nodes.
-        """
-        objects = self.kubectl.list(TOPOLOGIES, field_selector=node_name and f"metadata.name={node_name}")
-        published = {decode_object_name(each): decode_published_topology(each) for each in objects}
-        now = time.time()
-        try:
-            selected = node_name and f"spec.nodeName={node_name}"
-            labelled = list(self.kubectl.list(PODS, label_selector=self.agent_selector, field_selector=selected))
-            witnesses = list(published.values())
-            if node_name and labelled and not published:  # the other nodes show where pinfold is installed
-                witnesses = [decode_published_topology(each) for each in self.kubectl.list(TOPOLOGIES)]
-            pods = index_agent_pods_by_node(select_agent_pods(labelled, witnesses))
-        except ForbiddenError:
-            print_line(
-                "Warning: not allowed to list pods in all namespaces, "
-                "so a stopped agent is detected only when its heartbeat expires.",
-                err=True,
-            )
-            pods = None
-        return Fleet(published, pods, self.agent_selector, now)
+    def fetch_fleet(self, node_names: Collection[str] | None) -> Fleet:
+        return fetch_fleet(self.kubectl, self.agent_selector, node_names)
 
 
 def run_nodes(
     session: Session, names: tuple[str, ...], selector: str, output: str, no_headers: bool, sort_by: str
 ) -> None:
     printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "node", "nodes", "no")
-    only = names[0] if len(names) == 1 else ""
     is_tainted = {
         decode_object_name(each): has_startup_taint(each)
-        for each in session.kubectl.list(
-            NODES, label_selector=selector, field_selector=only and f"metadata.name={only}"
-        )
+        for each in session.kubectl.list_each(Selection(NODES, labels=selector).split_by_name(names))
     }
     _raise_if_not_found(names, is_tainted, "nodes")
-    fleet = session.fetch_fleet(only)
+    fleet = session.fetch_fleet(set(names or is_tainted) if names or selector else None)
     results = [
         build_node_output(with_startup_taint(node) if is_tainted[node.name] else node, fleet.now_seconds)
         for node in map(fleet.get_node, names or is_tainted)
     ]
-    printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
+    printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=len(names) == 1)
     if not results and printer.is_table:
         print_line("No resources found", err=True)
 
@@ -133,12 +109,11 @@ def run_pods(
     if names and all_namespaces:
         raise click.UsageError("a pod cannot be retrieved by name across all namespaces")
     namespace = "" if all_namespaces else session.namespace or session.kubectl.namespace
-    fields = ",".join(filter(None, [field_selector, f"metadata.name={names[0]}" if len(names) == 1 else ""]))
-    node_of = cache(session.fetch_fleet().get_node)
-    found = [
-        decode_fleet_pod(each, node_of)
-        for each in session.kubectl.list(PODS, namespace=namespace, label_selector=selector, field_selector=fields)
-    ]
+    listed = session.kubectl.list_each(Selection(PODS, namespace, selector, field_selector).split_by_name(names))
+    first = list(islice(listed, _MAX_HELD_PODS))
+    is_narrow = len(first) < _MAX_HELD_PODS and bool(namespace or selector or field_selector)
+    node_of = cache(session.fetch_fleet(set(map(read_node_name, first)) - {""} if is_narrow else None).get_node)
+    found = [decode_fleet_pod(each, node_of) for each in chain(first, listed)]
     _raise_if_not_found(names, (each.name for each in found), "pods", f" in namespace {namespace}")
     shown = [
         each for each in found if (not names or each.name in names) and (not states or each.pinning.state in states)
@@ -165,8 +140,8 @@ def run_fit(
     if not workloads:
         hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
-    listed = [decode_node(each) for each in session.kubectl.list(NODES, label_selector=selector)]
-    fleet = session.fetch_fleet()
+    listed = [decode_node(each) for each in session.kubectl.list(Selection(NODES, labels=selector))]
+    fleet = session.fetch_fleet({node.name for node in listed} if selector else None)
     candidates = [(node, fleet.get_node(node.name)) for node in listed]
     report_progress(f"checking {len(candidates)} nodes")
     fits = [evaluate_workload_fit(workload, candidates) for workload in workloads]

@@ -47,6 +47,7 @@ class APIServer:
     failures: list[dict[str, Any]] = field(default_factory=list)
     events: SimpleQueue[dict[str, Any] | None] = field(default_factory=SimpleQueue)
     may_watch: bool = True
+    sent: list[tuple[str, str]] = field(default_factory=list)  # the resource and the name of each listed object
 
     def answer(self, asked: Asked, to: Answer) -> None:
         self.requests.append(asked)
@@ -75,7 +76,10 @@ class APIServer:
             items = [each for each in self.objects[plural] if _matches(each, asked, namespace)]
             first = int(asked.query.get("continue", 0))
             end = first + int(asked.query.get("limit", len(items)))
-            metadata = {"continue": str(end)} if end < len(items) else {"resourceVersion": "7"}
+            metadata: dict[str, Any] = {"continue": str(end)} if end < len(items) else {"resourceVersion": "7"}
+            if end < len(items) and not asked.query.keys() & {"labelSelector", "fieldSelector"}:
+                metadata["remainingItemCount"] = len(items) - end
+            self.sent += [(plural, each["metadata"]["name"]) for each in items[first:end]]
             to.json(
                 {"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items[first:end]},
                 Content_Type="application/json",

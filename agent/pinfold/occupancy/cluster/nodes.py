@@ -170,6 +170,12 @@ def _parse_quantity_value(text: str) -> int:
     return Quantity.parse(text).value()
 
 
+def find_agent_namespaces(published: Iterable[PublishedTopology]) -> set[str]:
+    """Return the namespaces that these agents have published; "" for an agent that runs in no pod."""
+    statuses = [each.status for each in published if each.status is not None]
+    return {each.namespace for each in statuses if each.namespace or not each.in_pod}
+
+
 def select_agent_pods(labelled_pods: Iterable[JSONObject], published: Iterable[PublishedTopology]) -> list[JSONObject]:
     """Return the pods with the agent's label that are agents. Raises FieldError.
 
@@ -177,8 +183,7 @@ def select_agent_pods(labelled_pods: Iterable[JSONObject], published: Iterable[P
     If neither shows where pinfold is installed, as before its first agent has started, the pods with `hostPID` count, which
     the Pod Security level `baseline` forbids.
     """
-    statuses = [each.status for each in published if each.status is not None]
-    namespaces = {each.namespace for each in statuses if each.namespace or not each.in_pod}
+    namespaces = find_agent_namespaces(published)
     agents, with_host_pid = [], []
     for pod in labelled_pods:
         namespace = Field(pod)["metadata"].get("namespace").text()

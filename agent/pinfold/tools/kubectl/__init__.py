@@ -11,5 +11,6 @@ Start in commands/kubectl.py. client.py makes the requests, rules/ computes the 
 | what `wait` waits for, and when it gives up | rules/pinned_size.py, waiting.py |
 | the columns and fields of the output | rules/output.py |
 | a node's health and free resources | occupancy/cluster/nodes.py |
+| which nodes' data is downloaded | fleet.py |
 | what the agents publish | occupancy/annotations/ |
 """

@@ -13,9 +13,10 @@ import re
 import selectors
 import shutil
 import subprocess
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil
 from pathlib import Path
@@ -29,6 +30,8 @@ from pinfold.support.output import print_document
 from pinfold.support.parsing.pagination import Page, read_pages
 from pinfold.support.progress import report_progress
 
+MAX_NAMES = 32  # objects that are requested one by one
+_PARALLEL_REQUESTS = 8
 _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
 _ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")
 _SERVER_PATH_FIXED_MINOR = 34  # the first minor version whose `get --raw` keeps the path of the server URL
@@ -91,6 +94,13 @@ class Selection:
     labels: str = ""
     fields: str = ""
 
+    def split_by_name(self, names: Collection[str]) -> list[Selection]:
+        """Return a selection for each name, because a field selector has only one. Without few names, return this one."""
+        if not 0 < len(names) <= MAX_NAMES:
+            return [self]
+        others = f"{self.fields}," if self.fields else ""
+        return [replace(self, fields=f"{others}metadata.name={name}") for name in sorted(set(names))]
+
 
 class Kubectl:
     """A client that reads from one cluster by running kubectl.
@@ -108,24 +118,39 @@ class Kubectl:
         """The namespace that kubectl would use: that of the kubeconfig's context, or else that of the pod in which it runs."""
         return str(self._kubeconfig_context.get("namespace") or _find_own_namespace() or "default")
 
-    def list(
-        self, resource: Resource, *, namespace: str = "", label_selector: str = "", field_selector: str = ""
-    ) -> Iterator[dict[str, Any]]:
-        """Yield the objects of one resource type, keeping only one chunk in memory at a time. Raises AgentError.
-
-        namespace: "" for all namespaces.
-        """
+    def list(self, selection: Selection) -> Iterator[dict[str, Any]]:
+        """Yield the selected objects, keeping only one chunk in memory at a time. Raises AgentError."""
         count = 0
-        report_progress(f"listing {resource.name}")
-        for page in self._read_pages(Selection(resource, namespace, label_selector, field_selector)):
+        report_progress(f"listing {selection.resource.name}")
+        for page in self._read_pages(selection):
             count += len(page["items"])
-            report_progress(f"listing {resource.name}: {count} so far")
+            report_progress(f"listing {selection.resource.name}: {count} so far")
             yield from page["items"]
 
-    def list_with_version(self, selection: Selection) -> tuple[Sequence[dict[str, Any]], str]:
-        """Return the objects, and the resourceVersion from which a watch continues. Raises AgentError."""
-        pages = [*self._read_pages(selection)]
+    def list_each(self, selections: Sequence[Selection]) -> Iterator[dict[str, Any]]:
+        """Yield the objects of each selection. The first is read alone, because it may ask the user to log in."""
+        for first in selections[:1]:
+            yield from self.list(first)
+        threads = ThreadPoolExecutor(_PARALLEL_REQUESTS)
+        try:
+            for objects in threads.map(lambda selection: [*self.list(selection)], selections[1:]):
+                yield from objects
+        finally:
+            threads.shutdown(cancel_futures=True)
+
+    def peek(self, resource: Resource) -> tuple[Sequence[dict[str, Any]], int | None]:
+        """Return the first object, if any, and the number of all; None if the server does not say. Raises AgentError."""
+        page = next(self._read_pages(Selection(resource), limit="1"))
+        metadata = page.get("metadata") or {}
+        remaining = metadata.get("remainingItemCount") if metadata.get("continue") else 0
+        return page["items"], len(page["items"]) + remaining if isinstance(remaining, int) else None
+
+    def list_with_version(self, selections: Sequence[Selection]) -> tuple[Sequence[dict[str, Any]], str]:
+        """Return the objects as of one resourceVersion, and that version, from which a watch continues. Raises AgentError."""
+        pages = [*self._read_pages(selections[0])]
         version = (pages[-1].get("metadata") or {}).get("resourceVersion") or ""
+        for selection in selections[1:]:
+            pages += self._read_pages(selection, resourceVersion=version, resourceVersionMatch=version and "Exact")
         return [each for page in pages for each in page["items"]], version
 
     def watch(
@@ -151,7 +176,7 @@ class Kubectl:
         if rest and count_seconds_left() > 0:
             yield _decode_event(rest)
 
-    def _read_pages(self, selection: Selection) -> Iterator[Page]:
+    def _read_pages(self, selection: Selection, **options: str) -> Iterator[Page]:
         def get(query: Mapping[str, str]) -> dict[str, Any]:
             try:
                 page = _parse_json_object(self._run(*self._build_request(selection, query)))
@@ -161,7 +186,7 @@ class Kubectl:
                 raise KubectlError(f"cannot list {selection.resource.name}: the response is not a list")
             return page
 
-        return read_pages(get, {"limit": str(self._chunk_size)} if self._chunk_size else {})
+        return read_pages(get, ({"limit": str(self._chunk_size)} if self._chunk_size else {}) | options)
 
     def _build_request(self, selection: Selection, query: Mapping[str, str]) -> Sequence[str]:
         """Return kubectl's arguments for a request about these objects."""

@@ -66,12 +66,14 @@ class PodWaiter:
 
     def _follow_pods(self) -> Generator[Obstacles, None, None]:
         """Yield the obstacles after each change. The pods are listed again whenever the watch ends, or if it is refused."""
-        only = f"metadata.name={self.names[0]}" if len(self.names) == 1 else ""
-        selection = Selection(PODS, self.namespace, self.selector, only)
+        selection = Selection(PODS, self.namespace, self.selector)
+        lists = selection.split_by_name(self.names)
+        if len(lists) == 1:
+            selection = lists[0]
         may_watch, pause_seconds = True, _PAUSE_SECONDS
         while True:
             try:
-                listed, version = self.kubectl.list_with_version(selection)
+                listed, version = self.kubectl.list_with_version(lists)
             except PassingError as error:
                 if self._count_seconds_left() <= 0:
                     raise
@@ -102,7 +104,7 @@ class PodWaiter:
                 yield obstacles
 
     def _find_obstacles(self, pods: Iterable[dict[str, Any]]) -> Obstacles:
-        """A field selector cannot choose several names, so the other pods of the namespace are skipped here."""
+        """A watch cannot choose several names, so the other pods of the namespace are skipped here."""
         by_name = {decode_object_name(pod): pod for pod in pods}
         return {
             name: find_obstacle(by_name[name], needs_cpus=self.needs_cpus)

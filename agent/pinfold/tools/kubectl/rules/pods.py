@@ -37,10 +37,15 @@ class FleetPod:
     pinning: PodPinning
 
 
+def read_node_name(document: JSONObject) -> str:
+    """Return the node of a Pod object; "" if it is not scheduled. Raises FieldError."""
+    return Field(document).get("spec").get("nodeName").text()
+
+
 def decode_fleet_pod(document: JSONObject, get_node: Callable[[str], FleetNode]) -> FleetPod:
     """Return the pinning status of a Pod object. Raises FieldError if it has no name."""
     root = Field(document)
-    metadata, node = root["metadata"], root.get("spec").get("nodeName").text()
+    metadata, node = root["metadata"], read_node_name(document)
     try:
         pinning = _determine_pinning_status(root, get_node(node) if node else None)
     except BadInputError as error:

@@ -49,8 +49,8 @@ from pinfold.podresources.encoding import Answers
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.reconcile.observation import Decision, Observation
 from pinfold.support.process.bounded_calls import BoundedCalls
-from pinfold.support.process.cancellation import working_for
 from pinfold.support.process.own_weight import raise_own_cpu_weight
+from pinfold.support.process.query_work import working_for
 from pinfold.support.servers.health import HealthCheckResult, SourceHealth, check_workers
 
 _LONGEST_WAIT_SECONDS = 10.0

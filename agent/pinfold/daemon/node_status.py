@@ -23,7 +23,7 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.start_waits import find_held_pods
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
-from pinfold.support.process.cancellation import stop_if_abandoned
+from pinfold.support.process.query_work import pause_or_stop
 
 
 class NodeStatus:
@@ -70,7 +70,7 @@ class NodeStatus:
             state_manager.node_capacity,
             state_manager.state,
             self.seen,
-            before_trial=stop_if_abandoned,
+            before_trial=pause_or_stop,
         )
 
     def check_containers(self, *, resync: bool, all_sources_synced: bool) -> None:
@@ -114,7 +114,7 @@ class NodeStatus:
         manager = self._state_manager
         handlers = self._features.handlers
         node = manager.managers, manager.node_capacity, manager.state
-        waiting = WaitingPods(*node, self.seen, manager.rejected, handlers, stop_if_abandoned)
+        waiting = WaitingPods(*node, self.seen, manager.rejected, handlers, pause_or_stop)
         self._waiting = self._waiting.follow(waiting)
         target = manager.snapshot.enforcement_target
         lowered_limits = self._features.call("shared CPU limits", "view", self.shared_limits.list_shown, target)

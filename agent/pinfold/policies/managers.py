@@ -103,7 +103,7 @@ class Managers:
     min_shared_cpus: int = 0
     config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
     ignored_hint: PlacementHint | None = None  # set only for a decision that has failed with that hint
-    # Called before each attempt to admit or resize a pod. It may raise, to end a search that is no longer needed.
+    # Called before each attempt to admit a pod or a container, or to resize a pod. It may raise, to end a search.
     before_trial: Callable[[], None] = field(default=lambda: None, compare=False, repr=False)
 
     @property

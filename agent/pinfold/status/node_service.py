@@ -42,7 +42,7 @@ from pinfold.proto import node_v1_pb2 as v1
 from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
 from pinfold.support.parsing.documents import MAX_BYTES
-from pinfold.support.process.cancellation import working_for
+from pinfold.support.process.query_work import working_for
 from pinfold.support.servers.connections import NODE_SERVICE
 from pinfold.support.servers.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from pinfold.support.servers.loop import ServingLoop

@@ -34,7 +34,7 @@ from pinfold.reconcile.devices.assigned import alignment_notes
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import LocalWait
 from pinfold.status.formats.status_json import AgentCondition, Measurements, PodFacts, encode_status
-from pinfold.support.process.cancellation import stop_if_abandoned
+from pinfold.support.process.query_work import pause_or_stop
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +71,7 @@ class NodeView(AgentRuntimeStatus):
     @property
     def query_managers(self) -> Managers:
         """The managers for a query's searches, which end when its client has gone."""
-        return replace(self.managers, before_trial=stop_if_abandoned)
+        return replace(self.managers, before_trial=pause_or_stop)
 
     @property
     def advised_rejections(self) -> Mapping[str, RejectedPod]:

@@ -13,7 +13,7 @@ from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
 from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
-from pinfold.support.process.cancellation import taking_turns
+from pinfold.support.process.query_work import taking_turns
 from pinfold.support.servers.routes import Request, Response, Route
 from pinfold.topology.hardware import Topology
 

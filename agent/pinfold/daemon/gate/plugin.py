@@ -51,6 +51,7 @@ from pinfold.reconcile.start_waits import container_start_delay_reason, needs_cp
 from pinfold.status.series import Counters
 from pinfold.support.log import log_event
 from pinfold.support.process.own_weight import raise_own_cpu_weight
+from pinfold.support.process.query_work import pausing_queries
 
 _log = logging.getLogger("pinfold")
 
@@ -130,6 +131,7 @@ class StartGate:
         self.reported = replace(self.reported, starting=frozenset(), sandbox_specs={})
         self._connection.record_failure(error)
 
+    @pausing_queries()
     def handle_event(self, event: ContainerEvent) -> Settings | None:
         container = event.container
         snapshot = self._loop.get_snapshot()

@@ -26,7 +26,7 @@ from pinfold.pods.formats.pod_names import full_names
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
-from pinfold.support.process.cancellation import taking_turns, working_for
+from pinfold.support.process.query_work import taking_turns, working_for
 
 if TYPE_CHECKING:
     from pinfold.explain.snapshot import AdmissionSnapshot

@@ -262,6 +262,7 @@ def _admit_containers(draft: AdmissionDraft, requests: ExclusiveRequests, device
     if requests.pod_level:
         message = "Pod Scope pod with pod-level resources failed admission with a container-level topology manager"
     for container in draft.aligned_containers:
+        draft.managers.before_trial()
         affinity = UNALIGNED
         if draft.managers.aligned:
             count, request = requests.cpus.get(container.name, 0), requests.memory.get(container.name)

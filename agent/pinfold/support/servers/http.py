@@ -25,7 +25,7 @@ from urllib.parse import parse_qs
 import h11
 
 from pinfold.model.text.safe_text import visible
-from pinfold.support.process.cancellation import ClientGoneError, working_for
+from pinfold.support.process.query_work import ClientGoneError, working_for
 from pinfold.support.servers.connections import HTTP
 from pinfold.support.servers.listener import Listener
 from pinfold.support.servers.loop import ServingLoop

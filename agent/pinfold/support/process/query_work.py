@@ -1,6 +1,6 @@
-"""Stops the work on a query whose client has gone.
+"""Stops the work on a query whose client has gone, and pauses it while a container starts.
 
-A server runs each query in `working_for`. The query's searches are pure, so they get `stop_if_abandoned` as
+A server runs each query in `working_for`. The query's searches are pure, so they get `pause_or_stop` as
 `Managers.before_trial`. Outside `working_for`, as in the reconcile loop, that function does nothing.
 """
 
@@ -14,7 +14,10 @@ from contextvars import ContextVar
 from pinfold.errors import AgentError
 
 _POLL_SECONDS = 0.1
-_is_client_gone: ContextVar[Callable[[], bool]] = ContextVar("is_client_gone", default=lambda: False)
+_PAUSE_SECONDS = 0.02  # at each check; a limit, so that `status` still answers while one start after another hangs
+_is_client_gone: ContextVar[Callable[[], bool] | None] = ContextVar("is_client_gone", default=None)
+_nothing_is_urgent = threading.Event()  # one for the process, like the interpreter for which the threads compete
+_nothing_is_urgent.set()
 
 
 class ClientGoneError(AgentError):
@@ -27,10 +30,22 @@ class _Abandoned(BaseException):
     """Not an Exception, because a search turns those into a hint, which later readers would get too."""
 
 
-def stop_if_abandoned() -> None:
-    """Leave the enclosing `working_for` if its client has gone."""
-    if _is_client_gone.get()():
-        raise _Abandoned
+def pause_or_stop() -> None:
+    """Let urgent work go first, and leave the enclosing `working_for` if its client has gone."""
+    if (is_client_gone := _is_client_gone.get()) is not None:
+        _nothing_is_urgent.wait(_PAUSE_SECONDS)
+        if is_client_gone():
+            raise _Abandoned
+
+
+@contextmanager
+def pausing_queries() -> Iterator[None]:
+    """Leave the interpreter to this thread and to those that it waits for. Only one thread may use this."""
+    _nothing_is_urgent.clear()
+    try:
+        yield
+    finally:
+        _nothing_is_urgent.set()
 
 
 @contextmanager
@@ -38,7 +53,7 @@ def working_for(is_client_gone: Callable[[], bool]) -> Iterator[None]:
     """Run a query in this thread. Raises ClientGoneError if it is stopped."""
     token = _is_client_gone.set(is_client_gone)
     try:
-        stop_if_abandoned()
+        pause_or_stop()
         yield
     except _Abandoned:
         raise ClientGoneError("the client has disconnected") from None
@@ -50,9 +65,9 @@ def working_for(is_client_gone: Callable[[], bool]) -> Iterator[None]:
 def taking_turns(lock: threading.Lock) -> Iterator[None]:
     """Hold a lock. A query whose client goes stops waiting for it."""
     while not lock.acquire(timeout=_POLL_SECONDS):
-        stop_if_abandoned()
+        pause_or_stop()
     try:
-        stop_if_abandoned()
+        pause_or_stop()
         yield
     finally:
         lock.release()

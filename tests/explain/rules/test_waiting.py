@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from pinfold.explain.display.explanation import explain
+from pinfold.explain.rules import derivation
 from pinfold.explain.rules.advice import AdmissionTrials
 from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.explain.rules.waiting import WaitingPods
@@ -18,6 +20,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
+from pinfold.reconcile.steps import resizes
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed
@@ -115,3 +118,28 @@ def test_error_in_a_search_costs_only_its_hint(agent, monkeypatch, owner, method
     assert ("recreate the pod with" in str(status)) is (owner is AdmissionTrials)
     agent.list_pod(nodes.pod("next", cpu="1"))
     assert "ZeroDivisionError" not in str(agent.daemon.call("status", {}))
+
+
+def test_advice_for_waiting_resizes_skips_only_trials_that_change_nothing(monkeypatch):
+    machine = nodes.machine({number: f"{8 * number}-{8 * number + 7}" for number in range(4)})
+    managers = nodes.managers(machine, topology_policy="single-numa-node")
+    pods = [nodes.pod(f"p{number}", cpu="1") for number in range(29)]
+    state = run(managers, None, *pods)
+    for number, cpus in ((0, "2"), (8, "3"), (16, "4")):
+        pods[number] = nodes.pod(f"p{number}", cpu=cpus)
+    state = run(managers, state, *pods)
+    attempts = record_threads(monkeypatch, resizes, "resize_granted")
+
+    waiting = WaitingPods(managers, CAPACITY, state, Observation())
+    assert (waiting.shown_state, attempts) == (state, [])
+    hints, needed = waiting.resize_hints, len(attempts)
+    monkeypatch.setattr(resizes, "surely_lacks_cpus", lambda *_: False)
+    assert replace(waiting).resize_hints == hints
+    assert (len(hints), len(attempts) - needed > 4 * needed) == (3, True)
+
+
+def test_size_search_sums_the_containers_of_a_rejected_pod_only_a_few_times(monkeypatch):
+    managers, sums = node(TOPOLOGY), record_threads(monkeypatch, derivation, "aggregate_container_requests")
+    pod = nodes.pod("wide", **{f"c{number}": "1" for number in range(40)})
+    assert not explain(managers, CAPACITY, run(managers, None), pod).verdict.admitted
+    assert len(sums) <= 4

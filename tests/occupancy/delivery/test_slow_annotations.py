@@ -70,7 +70,8 @@ def test_update_that_hangs_delays_neither_the_topology_object_nor_the_heartbeat(
 
 
 def test_annotations_take_turns_with_the_newest_report_and_count_as_written_at_the_end():
-    cluster, node = SlowCluster("a", "b"), node_with("a", "b")
+    cluster, node = SlowCluster("a", "b", "c"), node_with("a", "b")
+    node.run(named("c", guaranteed("3")))
     with writing(cluster, status=True) as writer:
         writer.writer.submit(node.reports[-1])
         wait_until(lambda: cluster.patches)
@@ -78,8 +79,9 @@ def test_annotations_take_turns_with_the_newest_report_and_count_as_written_at_t
         writer.writer.submit(node.reports[-1])
         for _ in range(3):
             cluster.finish_update(writer, 2)
-        order = [(name, STATUS_ANNOTATION in values) for name, values in cluster.patches]
-        assert (order, writer.done) == ([("a", False), ("a", True), ("b", False), ("b", True)], 0)
+        order = [(name, OBSERVED in values, STATUS_ANNOTATION in values) for name, values in cluster.patches]
+        assert order == [("a", True, True), ("b", False, True), ("b", True, False), ("c", False, True)]
+        assert writer.done == 0
         assert '"cpu":"2"' in cluster.patches[2][1][OBSERVED]
         cluster.recover()
         wait_for_value(lambda: writer.done, 1)

@@ -56,7 +56,7 @@ def _open_record_file(path: Path) -> BinaryIO:
 
 
 def run_replay(files: tuple[str, ...], compare: bool, profile: str) -> int:
-    context = Context(profile=profile)
+    context = Context(profile=profile, is_checking=compare)
     tally = Tally()
     for name in files:
         report_progress(f"reading {name}")

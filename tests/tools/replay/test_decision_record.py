@@ -17,6 +17,9 @@ from pinfold.policies.grants import fresh
 from pinfold.reconcile.decision_log.records import can_follow, decision_record
 from pinfold.reconcile.devices.assigned import DEVICES_AWAITED
 from pinfold.reconcile.observation import Decision, DecisionKind
+from pinfold.tools.replay import admission
+from pinfold.tools.replay.check import Tally, check
+from pinfold.tools.replay.runner import Context, answer
 from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized
@@ -143,3 +146,13 @@ def test_first_record_replays_when_shared_pool_is_not_yet_initialized() -> None:
     machine, record = record_iterations(NODE, [[DesiredPod(PODS["middle"])]])
     record["input"]["before"]["grants"] = encode_grants(Grants())
     assert differences([machine, record]) == []
+
+
+def test_check_of_an_agents_log_encodes_the_allocations_of_all_pods_only_once(monkeypatch):
+    pods = [DesiredPod(named(f"p{number}", app("cpu=1m"))) for number in range(12)]
+    records = list(record_iterations(NODE, [pods[:count] for count in range(1, 13)]))
+    encode, states = admission.encode_grants, []
+    monkeypatch.setattr(admission, "encode_grants", lambda grants: states.append(grants) or encode(grants))
+    context, tally = Context(is_checking=True), Tally()
+    assert [check(record, answer(record, context), tally) for record in records] == [None] * 13
+    assert len(states) == 1

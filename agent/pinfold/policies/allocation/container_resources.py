@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import CPUSet, NodeMask
 from pinfold.model.isolation import Isolation
-from pinfold.model.pod import Pod
+from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import Blocks, Grants, nodes_of
 from pinfold.policies.allocation.shared_cpus import SpecialCPUs, find_shared_cpus
 from pinfold.policies.eligibility import has_slice
@@ -42,8 +42,12 @@ def placements(
     memory = grants.memory.entries.get(pod.uid, {})
     special = special or SpecialCPUs()
     result = []
-    for container in pod.containers:
-        assigned = entries.get(container.name)
+    shared: dict[bool, CPUSet] = {}  # differs only for the containers that start after the last init container
+    last_init = max((at for at, each in enumerate(pod.containers) if each.kind is ContainerKind.INIT), default=-1)
+    for position, container in enumerate(pod.containers):
+        assigned, starts_last = entries.get(container.name), position > last_init
+        if not assigned and starts_last not in shared:
+            shared[starts_last] = find_shared_cpus(grants.cpu, pod.uid, container.name, pod, special)
         isolation = Isolation.HOST
         if assigned is not None:
             isolation = Isolation.CONTAINER if has_slice(grants.cpu, pod, container) else Isolation.POD
@@ -52,7 +56,7 @@ def placements(
             Placement(
                 container.name,
                 assigned,
-                assigned or find_shared_cpus(grants.cpu, pod.uid, container.name, pod, special),
+                assigned or shared[starts_last],
                 isolation,
                 isolation is Isolation.CONTAINER and gates.disable_cpu_quota_with_exclusive_cpus,
                 blocks,

@@ -13,7 +13,7 @@ from itertools import islice
 
 from pinfold.model.cpuset import CPUSet, node_mask
 from pinfold.model.derived import without_key
-from pinfold.model.pod import PREDICTED_PLACEMENT, Container, Pod
+from pinfold.model.pod import PREDICTED_PLACEMENT, Container, ContainerKind, Pod
 from pinfold.model.state import Grants
 from pinfold.model.text.plurals import format_count
 from pinfold.policies.accepted_cpus import (
@@ -312,7 +312,8 @@ def _allocate_for_container(
         blocks, draft.machine = allocate_memory(draft.machine, request, affinity, draft.memory_reuse)
         draft.memory_reuse = memory_static.reusable_after(container.kind, draft.memory_reuse, blocks)
         draft.memory[container.name] = blocks
-        draft.memory = memory_static.shrink_init_blocks(draft.pod.containers, draft.memory, container, blocks)
+        if draft.pod.containers[0].kind is not ContainerKind.APP:
+            draft.memory = memory_static.shrink_init_blocks(draft.pod.containers, draft.memory, container, blocks)
 
 
 def check_minimum_shared_pool(managers: Managers, before: CPUSet, after: CPUSet, pod: Pod) -> None:

@@ -197,8 +197,8 @@ def shrink_init_blocks(
     for block in blocks:
         left = block.size
         for earlier in containers:
-            if earlier.name == container.name or left == 0:
-                break
+            if earlier.name == container.name or earlier.kind is ContainerKind.APP or left == 0:
+                break  # init containers come first
             if earlier.kind is not ContainerKind.INIT or earlier.name not in result:
                 continue
             shrunk = []

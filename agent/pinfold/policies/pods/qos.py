@@ -31,12 +31,12 @@ def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
 
 
 def _qos_class_of_resources(parts: Sequence[ResourceRequirements]) -> QOSClass:
-    requests = add(*(_nonzero_cpu_and_memory(part.requests) for part in parts))
-    part_limits = [_nonzero_cpu_and_memory(part.limits) for part in parts]
-    limits = add(*part_limits)
-    if not requests and not limits:
+    requests = [_nonzero_cpu_and_memory(part.requests) for part in parts]
+    limits = [_nonzero_cpu_and_memory(part.limits) for part in parts]
+    if not any(requests) and not any(limits):
         return QOSClass.BEST_EFFORT
-    if all(len(amounts) == len(_QOS_RESOURCES) for amounts in part_limits) and requests == limits:
+    has_all_limits = all(len(amounts) == len(_QOS_RESOURCES) for amounts in limits)
+    if has_all_limits and (requests == limits or add(*requests) == add(*limits)):  # exact sums are slow
         return QOSClass.GUARANTEED
     return QOSClass.BURSTABLE
 

@@ -9,6 +9,7 @@ from typing import Any
 from pinfold.checkpoints.formats.state import decode_grants
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet, node_ids
+from pinfold.model.derived import without_key
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
@@ -46,11 +47,15 @@ class _SimulatedNode:
     managers: Managers
     grants: Grants
     down: bool = False  # the last start failed
-    pods: dict[str, Pod] = field(default_factory=dict)  # running pods, in admission order
+    pods: Mapping[str, PodRecord] = field(default_factory=dict)  # running pods, in admission order
     fit: NodeCapacity | None = None  # the node's capacity; None skips the node fit check
-    records: dict[str, PodRecord] = field(default_factory=dict)  # cached records of `pods`
     amounts: PodAmounts = field(default_factory=PodAmounts)
     reserved: tuple[ResizeReservation, ...] = ()  # for the current operation
+
+    def add_pod(self, pod: Pod) -> None:
+        before, record = self.pods, PodRecord(pod)
+        self.pods = {**before, pod.uid: record}
+        self.amounts.add(before, self.pods, record)
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
@@ -77,7 +82,7 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
         context.last = (context.current, node)
     numa_cpus = {str(numa): str(CPUSet(mask)) for numa, mask in machine.topology.numa_masks.items()}
     init = {**cpu_facts(managers), "numa_cpus": numa_cpus, "state": encode_grants(node.grants)}
-    return {"init": init, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
+    return {"init": init, "ops": [_replay_operation(node, op, context) for op in record_input["ops"]]}
 
 
 def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
@@ -85,7 +90,7 @@ def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
     grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
     if grants != Grants():  # a node's first state is recorded before its pools are set up
         node.grants = grants
-    node.pods = {pod.uid: pod for pod in map(decode_logged_pod, before["pods"])}
+    node.pods = {pod.uid: PodRecord(pod) for pod in map(decode_logged_pod, before["pods"])}
     capacity, allocatable = (
         {name: Quantity.parse(text) for name, text in amounts[key].items()} for key in ("capacity", "allocatable")
     )
@@ -97,10 +102,11 @@ def _replay_from_previous_state(record_input: JSONObject, context: Context) -> M
         raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
     node: _SimulatedNode = context.last[1]
     context.last = (context.current, node)
-    return {"init": {}, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
+    return {"init": {}, "ops": [_replay_operation(node, op, context) for op in record_input["ops"]]}
 
 
-def _replay_operation(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
+def _replay_operation(node: _SimulatedNode, op: JSONObject, context: Context) -> dict[str, Any]:
+    outcome: dict[str, Any] = {}
     if op["op"] == "restart":
         return _replay_restart(node, op)
     if node.down and op["op"] == "admit":
@@ -108,19 +114,19 @@ def _replay_operation(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     match op["op"]:
         case "admit":
             # no defaults are applied: the kubelet also uses pods as it receives them
-            return {**_replay_admit(node, op), "state": encode_grants(node.grants)}
+            outcome = _replay_admit(node, op)
         case "remove":
             _remove_pods(node, [op["uid"]])
         case "start":
             if op["uid"] in node.pods:
-                node.grants = container_started(node.grants, node.pods[op["uid"]], op["container"])
+                node.grants = container_started(node.grants, node.pods[op["uid"]].pod, op["container"])
         case "reconcile":
             pass  # a replay leaves no stale state to clean up
         case other:
             raise ValueError(f"unknown op {other!r}")
-    if node.down:  # the state is reported after the next successful start
-        return {}
-    return {"state": encode_grants(node.grants)}
+    if node.down or not context.reports_states:  # the state is reported after the next successful start
+        return outcome
+    return {**outcome, "state": encode_grants(node.grants)}
 
 
 def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
@@ -133,7 +139,7 @@ def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     node.reserved = decode_reservations(op.get("reserved", []), "reserved")
     if op.get("placed"):
-        node.pods.pop(pod.uid, None)
+        node.pods = without_key(node.pods, pod.uid)
     outcome = _admit_simulated_pod(node, pod, devices, kubelet_admitted=bool(op.get("second")))
     return {**outcome, "claimedDevices": op["claimedDevices"]} if "claimedDevices" in op else outcome
 
@@ -142,7 +148,7 @@ def _admit_simulated_pod(
     node: _SimulatedNode, pod: Pod, devices: PodDevices | None = None, *, kubelet_admitted: bool = False
 ) -> dict[str, Any]:
     if pod.uid in node.pods:  # a running pod's allocation is unchanged
-        return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid])}
+        return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid].pod)}
     if node.fit is not None:
         verdict = _admit_with_capacity_check(node, node.fit, pod, devices, kubelet_admitted=kubelet_admitted)
     else:
@@ -150,10 +156,10 @@ def _admit_simulated_pod(
         verdict = admit(node.managers, node.grants, pod, hints)
     if not verdict.admitted:
         if kubelet_admitted:
-            node.pods[pod.uid] = pod  # the kubelet still runs it, without an exclusive allocation
+            node.add_pod(pod)  # the kubelet still runs it, without an exclusive allocation
         return {"admitted": False, "reason": verdict.reason, "message": verdict.message.removesuffix(verdict.held_by)}
     node.grants = verdict.grants
-    node.pods[pod.uid] = pod
+    node.add_pod(pod)
     return {"admitted": True, "pod": _encode_pod_outcome(node, pod)}
 
 
@@ -164,12 +170,7 @@ def _admit_with_capacity_check(
 
     kubelet_admitted: whether a kubelet has already admitted the pod. If so, the allocatable resources are not checked.
     """
-    known = node.records
-    node.records = {
-        uid: known[uid] if uid in known and known[uid].pod is each else PodRecord(each)
-        for uid, each in node.pods.items()
-    }
-    state = replace(EMPTY_STATE, grants=node.grants, pods=node.records)
+    state = replace(EMPTY_STATE, grants=node.grants, pods=node.pods)
     fit = None if kubelet_admitted else capacity
     return admit_pod(node.managers, fit, state, pod, devices=devices, amounts=node.amounts, reserved=node.reserved)
 
@@ -184,7 +185,7 @@ def _replay_restart(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     node.managers = managers
     node.grants = refit(managers, node.grants)
     gone = op.get("drop") or []
-    running = [pod for uid, pod in node.pods.items() if uid not in gone]
+    running = [record.pod for uid, record in node.pods.items() if uid not in gone]
     readmitted = [_admit_simulated_pod(node, pod) for pod in running] if op.get("readmit") else []
     _remove_pods(node, gone)  # last, because the agent learns of terminated pods only when its sources respond
     return {"boot": {}, "readmitted": readmitted, "state": encode_grants(node.grants)}
@@ -193,7 +194,7 @@ def _replay_restart(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
 def _remove_pods(node: _SimulatedNode, uids: Sequence[str]) -> None:
     for uid in uids:
         node.grants = remove(node.managers, node.grants, uid)
-        node.pods.pop(uid, None)
+        node.pods = without_key(node.pods, uid)
 
 
 def _encode_pod_outcome(node: _SimulatedNode, pod: Pod) -> dict[str, Any]:

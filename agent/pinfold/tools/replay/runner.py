@@ -44,6 +44,9 @@ class Context:
 
     machines: dict[str, Machine] = field(default_factory=dict)  # by the ID of their `topology` record
     profile: str = "0.18"  # the profile of the queue rules: "0.18", "0.19" or "main"
+    is_checking: bool = False  # whether the results are only compared with `want`
+    # whether the result of each operation has the node's allocations, whose size grows with the node's pods
+    reports_states: bool = True
     current: str = ""  # the ID of the record being replayed
     # the ID of the last `admission` record that the next one may follow, and the resulting node state
     last: tuple[str, Any] | None = None
@@ -90,11 +93,20 @@ def answer(record: object, context: Context) -> dict[str, Any]:
         if kind == "topology":
             context.machines[str(ident)] = decode_machine(record_input)
         context.current = str(ident)
+        context.reports_states = not context.is_checking or _checks_states(record)
         return {**line, "output": decide(record_input, context)}
     except AgentError as error:
         return {**line, "output": {"error": str(error)}}
     except BAD_RECORD as error:
         return {**line, "error": f"bad record: {type(error).__name__}: {error}"}
+
+
+def _checks_states(record: JSONObject) -> bool:
+    """An agent's own record expects only the outcome of each operation."""
+    match record:
+        case {"input": {"before": _} | {"follows": _}, "want": {"ops": list(ops)}} if "want_later" not in record:
+            return any(not isinstance(op, Mapping) or "state" in op for op in ops)
+    return True
 
 
 def answers(lines: Iterable[str], context: Context) -> Iterator[tuple[object, dict[str, Any]]]:

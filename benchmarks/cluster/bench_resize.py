@@ -5,7 +5,7 @@ counts, and not the end of the old pod or a scheduler. The kubelet moves the nei
 evenly spread times of that period. Each time counts from the API request, and ends when the kernel's cpusets show the result.
 
 The kubelet handles one update of a pod each second, so the resize of a new pod waits behind earlier updates. The agent's
-annotations are such updates, and the last rounds run without them.
+annotations are such an update. They are written three seconds after the start, and the last rounds run without them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from benchmarks.harness.row import Reference, Row, Target
 from tests.e2e.timed_nodes import KUBELET, PINFOLD, Growth, TimedNode, timed_nodes
 
 _KUBELET_PERIOD_SECONDS = 10  # the default of cpuManagerReconcilePeriod
-_SETTLED_SECONDS, _NEW_SECONDS = 5, 2  # from the container's start to its resize
+_SETTLED_SECONDS, _ANNOTATED_SECONDS, _NEW_SECONDS = 5, 3.5, 2  # from the container's start to its resize
 _NO_ANNOTATIONS = {"config": {"reports": {"kubernetes": {"placementAnnotations": False, "status": False}}}}
 _TARGET = Target("at most 100 ms", "p50", 100)
 
@@ -40,6 +40,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         own.time_start()  # a node's first pinned pod is slower
         settled = _time_resizes(own, rounds, _SETTLED_SECONDS)
         new = _time_resizes(own, rounds, _NEW_SECONDS)
+        annotated = _time_resizes(own, scale.pick(10, 1), _ANNOTATED_SECONDS)
         with _busy_host():
             loaded = _time_resizes(own, rounds, _NEW_SECONDS)
         cluster.upgrade(_NO_ANNOTATIONS)
@@ -62,6 +63,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         "without annotations",
         [each.pinned for each in unannotated],
     )
+    yield Row(f"a pod that is {_ANNOTATED_SECONDS} s old", Figure.of([each.pinned for each in annotated]))
     for case, samples in (("settled pod", settled), ("new pod", new), ("new pod, busy host", loaded)):
         yield from _describe_agents_part(case, samples)
 

@@ -315,6 +315,9 @@ def test_wait_command_needs_all_named_pods_at_the_same_time(server: APIServer, u
     done = user.kubectl("pinfold", "wait", "pods", "a", "b", "--timeout=1h")
     assert (done.returncode, done.stdout) == (1, "pod/b pinned\n")
     assert "pod default/a is not pinned at its requested size: the pod is terminating" in done.stderr
+    assert server.sent == [("pods", "a"), ("pods", "b")]
+    second = server.requests[1].query  # otherwise the watch could replay an older state of b
+    assert (second["resourceVersion"], second["resourceVersionMatch"]) == ("7", "Exact")
 
 
 def test_wait_command_with_a_selector_waits_for_the_replacement_of_a_pod(server: APIServer, user: User) -> None:
@@ -402,7 +405,6 @@ def test_wait_command_says_why_it_fails(user: User, arguments: str, status: int,
         ("pods -A --field-selector spec.nodeName=n7", [7]),
         ("nodes n7 n9", [7, 9]),
         ("nodes -l pool=b", [8, 9]),
-        ("wait db7 db9 -n team", [7, 9]),
     ],
 )
 def test_only_the_objects_of_the_shown_nodes_are_downloaded(tmp_path: Path, arguments: str, numbers: list[int]) -> None:
@@ -416,6 +418,6 @@ def test_only_the_objects_of_the_shown_nodes_are_downloaded(tmp_path: Path, argu
         server.objects["pods"] += [worker.pod(pod.name), agent_pod(worker.name)]
     with user_of(server, tmp_path, packages.kubernetes()) as user:
         shown = output(user, *arguments.split())
-    assert len(re.findall(r"\b(?:[Pp]inned|Ready)\b", shown)) == len(numbers)
+    assert len(re.findall(r"\b(?:Pinned|Ready)\b", shown)) == len(numbers)
     sample = ("noderesourcetopologies", "n0")  # its list has the number of nodes
     assert {int(re.sub(r"\D", "", name)) for kind, name in server.sent if (kind, name) != sample} == set(numbers)

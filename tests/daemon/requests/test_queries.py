@@ -12,7 +12,6 @@ import pytest
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.control.client import ControlClient, ControlSocketError, RemoteError
 from pinfold.daemon.control.server import Caller, ControlServer
-from pinfold.daemon.inbox import RequestCancelledError
 from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
@@ -21,6 +20,7 @@ from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.policies.managers import start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.startup.backends import build_no_op_enforcement
+from pinfold.support.process.query_work import ClientGoneError
 from tests.daemon.loops import HungSource, looping
 from tests.harness.agents import pod_text
 from tests.harness.nodes import named
@@ -68,7 +68,7 @@ def test_loop_runs_while_a_manifest_is_explained_and_the_work_ends_with_its_clie
             checks.append(daemon.call("look", {}))
         return len(checks) == 3
 
-    with pytest.raises(RequestCancelledError):
+    with pytest.raises(ClientGoneError):
         daemon.call("explain", {"manifest": MANY, "cached": True}, Caller(is_gone))
     assert len(checks) == 3
 

@@ -9,7 +9,7 @@ import pytest
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, PodPhase, PodRecord, State
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.reconcile.manifest_edits import keep_running
 from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed

@@ -13,7 +13,7 @@ from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, ResizeState, State
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity

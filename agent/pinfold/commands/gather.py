@@ -21,6 +21,7 @@ import click
 from click.core import ParameterSource
 
 from pinfold import __version__
+from pinfold.checkpoints import file_names
 from pinfold.checkpoints.formats.state import MAX_BYTES as MAX_STATE_BYTES
 from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.checkpoints.store import NAME
@@ -30,7 +31,6 @@ from pinfold.config.load import load
 from pinfold.config.resolve.kubelet.version import apply_node_version, read_saved_version
 from pinfold.config.schema import Config
 from pinfold.daemon.control.client import ControlClient
-from pinfold.daemon.publish.decision_log import CURRENT, PREVIOUS
 from pinfold.errors import AgentError
 from pinfold.pods.device_locality import capture_device_files
 from pinfold.support.display.terminal_text import unwrapped
@@ -130,7 +130,10 @@ class _BundleCollector:
 
     def _read_decision_logs(self) -> bytes:
         """Return the current decision log, preceded by the previous log if the bundle has room for both."""
-        files = [b"".join(self._read_decision_records(name)) for name in (PREVIOUS, CURRENT)]
+        files = [
+            b"".join(self._read_decision_records(name))
+            for name in (file_names.PREVIOUS_DECISIONS, file_names.DECISIONS)
+        ]
         whole = b"".join(files)
         return whole if len(whole) <= self.archive.remaining_bytes else files[1]
 

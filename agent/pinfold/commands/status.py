@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
-from pinfold.checkpoints.formats.evictions import describe_pending_starts
 from pinfold.commands.common.lifetime import run_until_stopped
 from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
 from pinfold.daemon.control.client import ControlClient
@@ -389,6 +388,8 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
             yield f"  hint: {replace_cores_with_cpus(rejected['hint'])}"
     listed = _list_pod_names(status)
     evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
+    from pinfold.checkpoints.formats.evictions import describe_pending_starts
+
     for index, each in enumerate(evictions):
         if index < len(evictions) - _MAX_EVICTIONS and not each["units"]:
             continue

@@ -9,6 +9,9 @@ from typing import Self
 from pinfold.errors import AgentError
 from pinfold.model.text.safe_text import visible
 
+CONFIG_DIFFERS = "the configuration files differ from the running configuration"
+
+
 BUG_HINT = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
 UNKNOWN_POD = "?/?"  # in `Problem.pods`: a pod whose name cannot be read
 

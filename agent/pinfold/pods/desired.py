@@ -12,7 +12,7 @@ from pinfold.model.occupancy import BoundPod
 from pinfold.model.pod import Pod
 from pinfold.model.resource_claims import ClaimReference
 from pinfold.model.state import Resize
-from pinfold.pods.lint.resources import LintFinding
+from pinfold.pods.lint.findings import LintFinding
 from pinfold.policies.memorymanager.static import finished_before
 from pinfold.policies.peak import list_init_containers
 from pinfold.policies.pods.partitions import is_partitioned

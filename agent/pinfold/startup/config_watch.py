@@ -21,7 +21,7 @@ from pinfold.config.resolve.ignored import find_ignored_settings
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import ConfiguredRules, is_reloadable
 from pinfold.errors import AgentError
-from pinfold.model.problems import Problem, ProblemKind
+from pinfold.model.problems import CONFIG_DIFFERS, Problem, ProblemKind
 from pinfold.model.text.plurals import join_names
 from pinfold.model.text.safe_text import visible
 from pinfold.startup.preflight import setting_warnings
@@ -30,7 +30,6 @@ from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.own_pod import hint_for_deployment
 
 _log = logging.getLogger("pinfold")
-DIFFERS = "the configuration files differ from the running configuration"
 _MAX_KEYS = 10
 _IN_POD = "wait for the rollout, or apply the change with Helm or `kubectl apply -k`"
 
@@ -120,7 +119,7 @@ class ConfigWatch:
                 on_host="correct the files, and verify them with `pinfold config check`", in_pod=_IN_POD
             )
             return Problem(
-                visible(f"{DIFFERS}: they are invalid: {error}"),
+                visible(f"{CONFIG_DIFFERS}: they are invalid: {error}"),
                 ProblemKind.CONFIGURATION,
                 files=self._reading.loaded.files,
                 remedy=advice,
@@ -150,4 +149,4 @@ def _format_difference(keys: Sequence[str], files: Sequence[Path]) -> Problem | 
         else "restart the agent, for example with `systemctl restart pinfold`"
     )
     remedy = hint_for_deployment(on_host=on_host, in_pod=_IN_POD)
-    return Problem(f"{DIFFERS}: {names}", ProblemKind.CONFIGURATION, files=files, remedy=remedy)
+    return Problem(f"{CONFIG_DIFFERS}: {names}", ProblemKind.CONFIGURATION, files=files, remedy=remedy)

@@ -137,7 +137,6 @@ def test_queue_server_logs_ignored_settings_and_starts(tmp_path, monkeypatch, ca
     served = []
     monkeypatch.setattr(queues_serve, "serve", served.append)
     monkeypatch.setattr(queues_serve, "configure_logging", lambda verbose: None)
-    monkeypatch.setattr(queues_serve.gc, "freeze", lambda: None)
     CliRunner().invoke(serve, [f"--config={write(tmp_path, 'queues: {auth: }')}"])
     assert len(served) == 1
     assert ["queues.auth: a section without a value" in each.facts["problem"] for each in caplog.records] == [True]

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from pinfold.model.pod import Container, Pod, ResourceRequirements
 from pinfold.pods.formats.manifests import apply_defaults
-from pinfold.pods.lint.resources import LintFinding, LintSeverity, lint_pod
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
+from pinfold.pods.lint.resources import lint_pod
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.topologymanager.options import TopologyScope
 from tests.harness.pods import app, guaranteed, init, pod, pods, sidecar, sized

@@ -39,7 +39,6 @@ from pinfold.policies.managers import (
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import print_document, print_line, print_lines, print_result
-from pinfold.tools.doctor.config_findings import Impact, Target, check_config, describe_sources
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.capture import open_sample_machine, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
@@ -69,6 +68,8 @@ def run_show_config(config: Path | None, flags: tuple[str, ...], changed: bool, 
 def run_check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
     if sample and root is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
+    from pinfold.tools.doctor.config_findings import Impact, Target, check_config, describe_sources
+
     target = Target.THIS_NODE
     if sample:
         target = Target.SAMPLE

@@ -9,7 +9,7 @@ from typing import Any
 
 from pinfold.commands.common.options import select_agent_to_change
 from pinfold.daemon.control.client import ControlClient, RemoteError
-from pinfold.startup.config_watch import DIFFERS
+from pinfold.model.problems import CONFIG_DIFFERS
 from pinfold.support.output import print_lines
 from pinfold.support.process.own_pod import hint_for_deployment
 
@@ -51,7 +51,7 @@ def _format_consequences(before: Status, after: Status) -> Iterator[str]:
     if not after["ready"]:
         yield "the agent is not ready"
     for problem in after["problems"]:
-        if not problem.startswith(DIFFERS):  # those keys have already been listed
+        if not problem.startswith(CONFIG_DIFFERS):  # those keys have already been listed
             yield f"problem: {problem}"
     degraded_before = {pod["uid"]: pod["degraded"] for pod in before.get("pods", ())}
     for pod in after["pods"]:

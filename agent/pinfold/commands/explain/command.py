@@ -34,7 +34,7 @@ from pinfold.pods.formats.workloads.pod_templates import (
     describe_skipped_objects,
 )
 from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.go_text import parse_bool
 from pinfold.policies.pods.cpu_preferences import valid_preferences

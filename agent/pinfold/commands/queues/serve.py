@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 import signal
@@ -44,7 +43,6 @@ def run_serve(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int
     for problem in (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)):
         log_event(_log, logging.WARNING, "configuration", problem=problem)
     serve(loaded.config)
-    gc.freeze()  # skip the interpreter's final garbage collection at exit
     return 0
 
 

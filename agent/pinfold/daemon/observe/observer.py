@@ -21,8 +21,8 @@ from pinfold.model.problems import Problem
 from pinfold.model.state import PodPhase, ResizeState, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
+from pinfold.pods.lint.findings import LintFinding
 from pinfold.pods.lint.ignored_keys import describe_ignored_keys
-from pinfold.pods.lint.resources import LintFinding
 from pinfold.pods.sources.manifests import ManifestDirectory, ManifestListing
 from pinfold.pods.sources.source import PodSourceRunner, SourceView
 from pinfold.policies.grants import has_standalone_surplus, holds

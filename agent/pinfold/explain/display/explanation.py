@@ -35,7 +35,8 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.allocation_fields import encode_preferences
 from pinfold.pods.formats.resource_claims import describe_claimed_devices, encode_claimed_devices
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate, find_unevaluated_constraints
-from pinfold.pods.lint.resources import LintFinding, lint_limit_excess
+from pinfold.pods.lint.findings import LintFinding
+from pinfold.pods.lint.resources import lint_limit_excess
 from pinfold.policies.accepted_cpus import find_idle_cpus
 from pinfold.policies.allocation.container_resources import find_allocated_limit_excess, with_shared_pool
 from pinfold.policies.allocation.result import AdmissionResult

@@ -26,7 +26,8 @@ from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
 from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
-from pinfold.pods.lint.resources import NEEDS_POD_SCOPE, LintFinding, lint_pod
+from pinfold.pods.lint.findings import LintFinding
+from pinfold.pods.lint.resources import NEEDS_POD_SCOPE, lint_pod
 from pinfold.policies.accepted_cpus import count_exclusive_cpus, with_whole_cores
 from pinfold.policies.admission.pod import INVALID_POD, admit_pod
 from pinfold.policies.allocation.result import AdmissionResult

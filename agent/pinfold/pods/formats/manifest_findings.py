@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from pinfold.pods.desired import DesiredPod
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.pods.lint.metadata import is_problem
-from pinfold.pods.lint.resources import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
+from pinfold.pods.lint.resources import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, lint_pod
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.topologymanager.options import TopologyScope
 

@@ -30,8 +30,8 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.fingerprints import hash_manifest
 from pinfold.pods.formats.pods import PodError, decode_pod, describe
 from pinfold.pods.lint.fields import is_invalid_resources_key, unknown_fields
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.pods.lint.metadata import UNCHECKED_KEYS, lint_manifest_metadata
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.known_keys import Place
 from pinfold.support.parsing.documents import (

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import CPU_PREFERENCES, ContainerKind, Pod
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.eligibility import exclusive_requests
 from pinfold.policies.feature_gates import FeatureGates

@@ -11,7 +11,7 @@ from typing import Any
 
 from pinfold.model.text.safe_text import visible
 from pinfold.model.versions import NEWEST_MINOR
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 
 
 def _split_field_names(text: str) -> frozenset[str]:

@@ -8,7 +8,7 @@ from itertools import chain
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.text.plurals import format_count
 from pinfold.model.text.safe_text import visible
-from pinfold.pods.lint.resources import LintFinding
+from pinfold.pods.lint.findings import LintFinding
 
 MAX_PROBLEMS = 20
 

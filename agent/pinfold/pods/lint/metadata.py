@@ -16,7 +16,8 @@ from pinfold.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, LOAD_BALANCING
 from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from pinfold.model.text.spelling import is_similar
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.pods.lint.resources import LintFinding, LintSeverity, lint_preemptibility
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
+from pinfold.pods.lint.resources import lint_preemptibility
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.policies.pods.known_keys import (
     NODE_POOL_LABEL,

@@ -6,8 +6,7 @@ Each finding names the field and suggests a fix. Pods with pod-level resources (
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
-from enum import StrEnum
+from dataclasses import replace
 
 from pinfold.model.pod import (
     CPU,
@@ -23,6 +22,7 @@ from pinfold.model.quantity import ZERO
 from pinfold.model.queue import Preemptibility
 from pinfold.model.text.spelling import is_similar
 from pinfold.model.token_resource import CPU_TOKENS
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.policies.allocation.pod_level import check_shared_pool
 from pinfold.policies.cpumanager.static import exclusive_cpus
 from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
@@ -37,38 +37,6 @@ from pinfold.policies.pods.requests import pod_level_resources_set
 from pinfold.policies.pods.validation import validate_pod
 from pinfold.policies.rejection import EmptyPodSharedPoolError
 from pinfold.policies.topologymanager.options import TopologyScope
-
-
-class LintSeverity(StrEnum):
-    """The severity of a lint finding.
-
-    ERROR: the pod is rejected.
-    WARNING: the pod runs, but almost certainly not as intended.
-    NOTE: the pod runs; the finding is informational.
-    """
-
-    ERROR = "error"
-    WARNING = "warning"
-    NOTE = "note"
-
-
-@dataclass(frozen=True, slots=True)
-class LintFinding:
-    """One lint finding in a pod manifest.
-
-    rule: the stable name of the lint rule, for filters and documentation.
-    advice: the suggested fix.
-    """
-
-    rule: str
-    severity: LintSeverity
-    path: str
-    message: str
-    advice: str
-
-    def __str__(self) -> str:
-        return f"{self.severity}: {self.path}: {self.message} [{self.rule}]"
-
 
 NEEDS_POD_SCOPE = "needs-pod-scope"
 EXCEEDS_POD_LIMIT = "exceeds-pod-limit"

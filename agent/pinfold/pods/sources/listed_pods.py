@@ -20,8 +20,8 @@ from pinfold.model.queue import QUEUE_LABEL
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import NodePod, decode_node_pod, without_details
 from pinfold.pods.formats.pods import describe
+from pinfold.pods.lint.findings import LintFinding
 from pinfold.pods.lint.metadata import is_problem, lint_metadata
-from pinfold.pods.lint.resources import LintFinding
 from pinfold.pods.sources.source import SourceView
 from pinfold.policies.pods.metadata import used_annotations, used_labels
 from pinfold.policies.pods.source_kinds import CONFIG_SOURCE, source_traits

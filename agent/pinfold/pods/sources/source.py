@@ -21,7 +21,7 @@ from pinfold.model.derived import find_changed_keys, find_changed_slices
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem
 from pinfold.pods.desired import DesiredPod, is_plain_shared_pod
-from pinfold.pods.lint.resources import LintFinding
+from pinfold.pods.lint.findings import LintFinding
 from pinfold.policies.pods.metadata import with_decision_metadata
 from pinfold.policies.resize.state import same_sizes
 from pinfold.support.process.worker import RetryLoop

@@ -32,8 +32,8 @@ from pinfold.pods.formats.workloads.workload_kinds import (
     describe_additions,
     describe_other_use,
 )
+from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.pods.lint.metadata import OuterLevel, lint_outer_metadata
-from pinfold.pods.lint.resources import LintFinding, LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.support.parsing.documents import (
     MAX_BYTES,

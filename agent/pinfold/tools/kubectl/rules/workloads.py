@@ -17,7 +17,7 @@ from pinfold.pods.formats.workloads.pod_templates import (
     describe_skipped_objects,
     find_unevaluated_constraints,
 )
-from pinfold.pods.lint.resources import LintSeverity
+from pinfold.pods.lint.findings import LintSeverity
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from pinfold.policies.pods.known_keys import UNPLACED

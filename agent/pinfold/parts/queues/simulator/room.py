@@ -250,9 +250,13 @@ class Room:
             return self._choose_node(pod, dict.fromkeys(self._iter_fitting_nodes(pod), 0))
         nodes = self._iter_fitting_nodes(pod)
         first = next(nodes, None)
-        if first is None or self.idle is None or self.idle.fits(pod, first) or self.idle.node_for(pod) is None:
+        if first is None or self.idle is None or self.idle.fits(pod, first) or not self.idle.has_node_for(pod):
             return first
         return next((node for node in nodes if self.idle.fits(pod, node)), first)
+
+    def has_node_for(self, pod: JobPod) -> bool:
+        """Return whether the pod fits on any node."""
+        return next(self._iter_fitting_nodes(pod), None) is not None
 
     def _choose_node(self, pod: JobPod, among: Among) -> str | None:
         """Return the preferred one of these nodes that fits the pod. The nodes are sorted first, because `fits` is slow."""
@@ -272,6 +276,8 @@ class Room:
         """Yield the nodes that fit a pod, in bin-packing order."""
         size, found = (pod.amounts, pod.selector, pod.shares, pod.needs), False
         grown = None if (known := self._too_large.get(size)) is None else set(self._grown[known:])
+        if grown is not None and not grown:
+            return
         if pod.amounts.gpu > 0:
             first = bisect_left(self._by_gpus, (pod.amounts.gpu - self._tolerance, ""))
             places: Sequence[tuple[float, str] | tuple[bool, float, str]] = self._by_gpus[first:]
@@ -279,7 +285,7 @@ class Room:
             least, by_cpus = pod.amounts.cpu - self._tolerance if pod.amounts.cpu > 0 else -inf, self._sort_by_cpus()
             places = by_cpus[bisect_left(by_cpus, (False, least, "")) : bisect_left(by_cpus, (True, -inf, ""))]
             places = [*places, *by_cpus[bisect_left(by_cpus, (True, least, "")) :]]
-        for place in places if grown is None or grown else ():
+        for place in places:
             if (grown is None or place[-1] in grown) and self.fits(pod, place[-1]):
                 found = True
                 yield place[-1]

@@ -77,7 +77,7 @@ class VictimSearch:
 
         def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
             piece = victim.next_piece() if victim.job is not work.job else ()
-            return () if chooses and any(room.node_for(pod) is None for pod in piece) else piece
+            return () if chooses and not all(map(room.has_node_for, piece)) else piece
 
         def is_outcome_allowed(outcome: Outcome) -> bool:
             jobs = {piece.job.name for piece in outcome.displaced()}
@@ -194,7 +194,7 @@ class VictimSearch:
         sizes, has_room = {pod._replace(name="") for pod in pending_pods}, room.may_hold(pending_pods)
 
         def candidate_nodes(victim: Work) -> list[str]:
-            nodes = dict.fromkeys(room.home(pod.node or "") for pod in victim.held)
+            nodes = {room.home(pod.node or ""): None for pod in victim.held}
             return [
                 node
                 for node in nodes

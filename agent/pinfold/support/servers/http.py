@@ -15,7 +15,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Collection, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from email.utils import formatdate
@@ -146,19 +146,15 @@ class _Router:
             match post:
                 case AsyncPostRoute():
                     return await post.route(request)
+                case PostRoute(is_query=True):
+                    return await _run_query(post.route, request, post.threads, has_client_closed)
                 case PostRoute():
                     return await loop.run_in_executor(post.threads, post.route, request)
             if isinstance(route, InlineRoute):
                 return route(request)
             if route is not None:
                 threads = route.threads if isinstance(route, PooledRoute) else None
-                patient_until = time.monotonic() + _HALF_CLOSED_SECONDS
-
-                def answer() -> Response:
-                    with working_for(lambda: time.monotonic() > patient_until and has_client_closed()):
-                        return route(request)
-
-                return await loop.run_in_executor(threads, answer)
+                return await _run_query(route, request, threads, has_client_closed)
         except ClientGoneError as error:
             return Response(f"{error}; {error.hint}\n", status=HTTPStatus.SERVICE_UNAVAILABLE, last=True)
         except Exception:
@@ -166,6 +162,19 @@ class _Router:
             return Response("internal error; see the agent's log\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
         paths = " ".join(sorted(self._routes))
         return Response(f"not found; available paths: {paths}\n", status=HTTPStatus.NOT_FOUND)
+
+
+async def _run_query(
+    route: Route, request: Request, threads: Executor | None, has_client_closed: Callable[[], bool]
+) -> Response:
+    """Run a route in a worker thread. Raises ClientGoneError if it stops because its client has gone."""
+    patient_until = time.monotonic() + _HALF_CLOSED_SECONDS
+
+    def answer() -> Response:
+        with working_for(lambda: time.monotonic() > patient_until and has_client_closed()):
+            return route(request)
+
+    return await asyncio.get_running_loop().run_in_executor(threads, answer)
 
 
 def _body_length(headers: Mapping[str, str], max_bytes: int | None) -> int:

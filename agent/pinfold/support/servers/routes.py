@@ -72,6 +72,7 @@ class PostRoute:
     route: Route
     max_bytes: int
     threads: Executor | None = None  # None: the loop's default pool
+    is_query: bool = False  # it changes nothing, so it may be stopped when its client has gone
 
 
 @dataclass(frozen=True, slots=True)

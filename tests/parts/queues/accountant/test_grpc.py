@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +25,7 @@ from pinfold.parts.queues.accountant.api import QueueAPI
 from pinfold.parts.queues.accountant.client import QueueClient, QueueServerError, ServerAddress
 from pinfold.parts.queues.accountant.grpc import SERVICE, QueueGRPCServer
 from pinfold.parts.queues.accountant.metrics import QUEUE_SERIES
+from pinfold.parts.queues.accountant.object_loading import QueueObjectPoller
 from pinfold.parts.queues.accountant.queries import QueueQueries
 from pinfold.parts.queues.accountant.service import AccountantService
 from pinfold.parts.queues.accounting.accountant import AccountantOptions
@@ -30,11 +33,16 @@ from pinfold.parts.queues.accounting.ledger import LedgerOptions
 from pinfold.parts.queues.accounting.what_if import MAX_BYTES
 from pinfold.parts.queues.formats.queue_objects import QueueObjects, decode_objects
 from pinfold.parts.queues.rules.options import QueueOptions
+from pinfold.parts.queues.simulator import solver
 from pinfold.parts.queues.simulator.jobs import Job
+from pinfold.parts.queues.simulator.scenario import play
 from pinfold.pods.formats.pods import decode_pod
 from pinfold.proto import queues_v1_pb2 as v1
 from pinfold.proto.queues_v1_pb2_grpc import QueuesStub
 from pinfold.status.series import Counters
+from pinfold.support.process.query_work import pause_or_stop
+from pinfold.support.servers import http
+from pinfold.support.servers.health import HealthChecks
 from pinfold.support.servers.http import HTTPServer
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.ports import HTTPAddressError
@@ -42,6 +50,7 @@ from pinfold.support.servers.sockets import SocketAccess
 from pinfold.support.servers.tls import GRPCCertificates
 from tests.harness.certificates import Pair, make_ca, make_pair
 from tests.parts.queues.accountant.clusters import cluster, node, pod, pod_group, queue, report, service
+from tests.parts.queues.simulator import cycles
 
 SECONDS = 30.0
 EXAMPLE = Path(__file__).resolve().parents[4] / "examples" / "queues" / "cluster.yaml"
@@ -312,6 +321,56 @@ def test_concurrent_simulation_is_rejected_while_other_requests_succeed(
     assert site.stub.GetFairShares(v1.GetFairSharesRequest(), timeout=SECONDS).fair_share
     accounts.go_on.set()
     assert not first.result().looped
+
+
+@pytest.mark.parametrize("protocol", ["http", "grpc"])
+@pytest.mark.parametrize(("method", "question"), [("Simulate", {}), ("Reclaim", {"job": "t/new"})])
+def test_search_stops_when_its_client_has_gone(
+    start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, protocol: str, method: str, question: dict[str, str]
+) -> None:
+    accounts = AccountantService(AccountantOptions(), lambda: 0.0)
+    queues = [cycles.queue("a", gpu=(0, -1)), cycles.queue("b", gpu=(4, -1))]
+    jobs = [
+        *cycles.job("old", "a", 4, on="n1", gpu=1),
+        *cycles.job("new", "b", 4, spec={"minMember": 4}, gpu=1),
+    ]
+    (path := tmp_path / "cluster.json").write_text(json.dumps([cycles.node(gpu=4), *queues, *jobs]))
+    QueueObjectPoller([path], None, accounts, HealthChecks()).poll()
+    site, scenarios, searching = start(accounts), list[object](), threading.Event()
+
+    def is_abandoned() -> bool:
+        try:
+            pause_or_stop()
+        except BaseException:  # noqa: BLE001 - the search must notice it again by itself
+            return True
+        return False
+
+    def play_slowly(*args: Any) -> object:
+        scenarios.append(args)
+        if not searching.is_set():
+            searching.set()
+            deadline = time.monotonic() + 5
+            while not is_abandoned() and time.monotonic() < deadline:
+                time.sleep(0.01)
+        return play(*args)
+
+    monkeypatch.setattr(solver, "play", play_slowly)
+    monkeypatch.setattr(http, "_HALF_CLOSED_SECONDS", 0)
+    if protocol == "grpc":
+        call = getattr(site.stub, method).future(getattr(v1, f"{method}Request")(**question), timeout=SECONDS)
+        assert searching.wait(SECONDS)
+        call.cancel()
+    else:
+        with socket.socket(socket.AF_UNIX) as client:
+            body = json.dumps(question)
+            client.connect(str(tmp_path / "h" / "http.sock"))
+            head = f"POST /v1/{method.lower()} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}"
+            client.sendall(f"{head}\r\n\r\n{body}".encode())
+            assert searching.wait(SECONDS)
+    site.http.post("/v1/reclaim", {"job": "t/old"})  # waits for the search to end, and needs no scenario
+    assert len(scenarios) == 1
+    assert json.loads(site.http.post("/v1/reclaim", {"job": "t/new"}))["possible"]
+    assert len(scenarios) > 2
 
 
 def test_serves_health_and_reflection(start: Start) -> None:

@@ -114,9 +114,9 @@ class QueueAPI:
         def build_post_route(run_query: Callable[[object], QueryResult], executor: Executor | None = None) -> PostRoute:
             route = _build_query_route(lambda request: run_query(_parse_question_with_shard(request)))
             if executor is None:
-                return PostRoute(self._wrap_with_leader_forwarding(route), MAX_QUESTION_BYTES)
+                return PostRoute(self._wrap_with_leader_forwarding(route), MAX_QUESTION_BYTES, is_query=True)
             route, threads = self._serve_or_forward(route, executor)
-            return PostRoute(route, MAX_QUESTION_BYTES, threads)
+            return PostRoute(route, MAX_QUESTION_BYTES, threads, is_query=True)
 
         queries = self._queries
         return {

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +42,7 @@ from pinfold.parts.queues.accountant.queries import (
 from pinfold.parts.queues.accounting.permissions import Permission
 from pinfold.parts.queues.accounting.what_if import MAX_BYTES
 from pinfold.proto import queues_v1_pb2 as v1
+from pinfold.support.process.query_work import working_for
 from pinfold.support.servers.connections import QUEUE_GRPC
 from pinfold.support.servers.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from pinfold.support.servers.http import is_loopback
@@ -327,12 +329,14 @@ class QueueGRPCServer:
             await self._authorize(context)
             if self._in_flight >= MAX_UNDER_WAY:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent requests; try again")
-            self._in_flight += 1
+            self._in_flight, is_over = self._in_flight + 1, threading.Event()
+
+            def respond() -> bytes:
+                with working_for(is_over.is_set):
+                    return _handle_request(data, request_type, response_type, handler)
+
             try:
-                here = asyncio.get_running_loop()
-                answer = await here.run_in_executor(
-                    self._threads, _handle_request, data, request_type, response_type, handler
-                )
+                answer = await asyncio.get_running_loop().run_in_executor(self._threads, respond)
             except DecodeError as error:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"not a {request_type.DESCRIPTOR.name}: {error}")
             except AgentError as error:
@@ -341,6 +345,7 @@ class QueueGRPCServer:
                 await context.abort(code or grpc.StatusCode.INVALID_ARGUMENT, text)
             finally:
                 self._in_flight -= 1
+                is_over.set()
             if not self._unread.try_reserve(len(answer), context):
                 del answer  # otherwise the traceback references it until the client disconnects
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)

@@ -49,6 +49,7 @@ from pinfold.parts.queues.simulator.cycle import ask
 from pinfold.parts.queues.simulator.jobs import job_named
 from pinfold.parts.queues.simulator.shards import shard_of_job, shard_with
 from pinfold.parts.queues.simulator.simulation import simulate
+from pinfold.support.process.query_work import pause_or_stop
 
 Standby = Callable[[], str]  # returns why this replica is a standby, or "" if it is the leader
 
@@ -218,7 +219,7 @@ class QueueQueries:
             room = room_of(view, jobs)
             is_actual = question.made is None and question.options == view.capture.options
             found = (answer_for_host(job, jobs, self._find_local_wait) if is_actual else None) or ask(
-                job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken
+                job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken, pause_or_stop
             )
         return _build_shard_result(view, lambda: encode_answer(found), lambda _: answer_lines(found))
 
@@ -228,7 +229,8 @@ class QueueQueries:
             view = self.get_shard_view(shard_asked(request))
             rounds, options = decode_simulation_question(request, view.capture.options)
             jobs = self._service.list_jobs(view.part)
-            outcome = simulate(view.tree, jobs, view.total, options, rounds, room_of(view, jobs), view.capture.taken)
+            room = room_of(view, jobs)
+            outcome = simulate(view.tree, jobs, view.total, options, rounds, room, view.capture.taken, pause_or_stop)
         counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
         return _build_shard_result(
             view,
@@ -248,6 +250,7 @@ class QueueQueries:
         if not self._searching.acquire(timeout=SEARCH_WAIT_SECONDS):
             raise BusyError("too many concurrent reclaim or simulate requests")
         try:
+            pause_or_stop()
             yield
         finally:
             self._searching.release()

@@ -13,7 +13,7 @@ Source: KAI-Scheduler pkg/scheduler/actions.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
@@ -117,6 +117,7 @@ class Cycle:
 
     now: the current Unix time, which determines whether preemption delays have passed.
     explained: the name of the job for which detailed reasons are recorded.
+    before_trial: called before each job and each scenario is tried. It may raise, to end a run that is no longer needed.
     """
 
     def __init__(
@@ -129,8 +130,9 @@ class Cycle:
         options: QueueOptions,
         now: float = 0.0,
         explained: str = "",
+        before_trial: Callable[[], None] = lambda: None,
     ) -> None:
-        self._explained = explained
+        self._explained, self._before_trial = explained, before_trial
         self.works = {job.name: Work(job) for job in jobs}
         self.shares = dict(shares)
         self.attempts: dict[str, Attempts] = {}
@@ -242,6 +244,7 @@ class Cycle:
         turns, started = self._jobs_in_scheduling_order(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
+            self._before_trial()
             if (rejection := self._start_without_eviction(work, started)) is not None:
                 self._record_failure(work, EventKind.ALLOCATED, rejection)
             turns.done(work if rejection is None and work.next_pods() else None)
@@ -303,6 +306,7 @@ class Cycle:
         search = VictimSearch(session, self._now, self._effort)
         failures = Failures(by_queue=action is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
+            self._before_trial()
             self._open.discard(work.job.name)
             event = (
                 self._try_start_with_victims(work, action, search, failures, cycle_number) if work.next_pods() else None
@@ -319,7 +323,7 @@ class Cycle:
         for work in self._pending.values():
             for share in ancestry(self.shares, work.job.queue):
                 waiting.setdefault(share.queue.name, []).append(work)
-        return Session(self.works, waiting, self.shares, self._total, self._room, self._options)
+        return Session(self.works, waiting, self.shares, self._total, self._room, self._options, self._before_trial)
 
     def _try_start_with_victims(
         self, work: Work, action: EventKind, search: VictimSearch, failures: Failures, cycle_number: int
@@ -497,10 +501,11 @@ def ask(
     room: Room,
     options: QueueOptions,
     now: float = 0.0,
+    before_trial: Callable[[], None] = lambda: None,
 ) -> JobAnswer:
     """Simulate one scheduling cycle, and return the decision for the named job with its reasons."""
     jobs = tuple(jobs)
-    cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
+    cycle = Cycle(tree, jobs, shares, total, room, options, now, name, before_trial)
     answer = _run_cycle_for_job(name, cycle, tree, shares, total, options, now)
     displaced = {piece.job.name for pieces in cycle.victims.values() for piece in pieces}
     return replace(answer, ignored=find_ignored_constraints(jobs, room, options, displaced, name))

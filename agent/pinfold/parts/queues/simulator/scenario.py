@@ -7,7 +7,7 @@ Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -36,6 +36,7 @@ class Session:
     total: ResourceQuantities
     room: Room
     options: QueueOptions
+    before_trial: Callable[[], None]  # called before each scenario; it may raise, to end the search
     only_moves: bool = False  # the action is consolidation, so a scenario fails as soon as it evicts a pod
 
 

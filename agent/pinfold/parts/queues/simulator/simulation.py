@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from pinfold.parts.queues.rules.fair_share import divide_cluster
@@ -40,16 +40,18 @@ def simulate(
     max_rounds: int = 100,
     room: Room | None = None,
     now: float = 0.0,
+    before_trial: Callable[[], None] = lambda: None,
 ) -> SimulationOutcome:
     """Run scheduling cycles until nothing changes, a state repeats or `max_rounds` is reached.
 
     room: the free capacity of each node, or None to treat the cluster as a single node.
     now: the Unix time at which the simulation starts.
+    before_trial: called often. It may raise, to end a simulation that is no longer needed.
     """
     jobs = tuple(jobs)
     shares = charged(tree, jobs, total, options)
     free = Room.whole(unallocated(shares, total), options.profile.tolerance) if room is None else room
-    cycle = Cycle(tree, jobs, shares, total, free, options, now)
+    cycle = Cycle(tree, jobs, shares, total, free, options, now, before_trial=before_trial)
     events: list[SimulatedEvent] = []
     seen: set[frozenset[object]] = set()
     looped = False

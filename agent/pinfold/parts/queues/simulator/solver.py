@@ -91,6 +91,7 @@ class Solver:
     def _try_scenario(self, work: Work, victims: _Victims) -> Outcome | None:
         key = len(work.next_pods()), frozenset(pod.name for piece in victims for pod in piece.pods)
         if key not in self._known:
+            self._session.before_trial()
             self.effort += len(victims)
             is_hopeless = self._may_allow is not None and not self._may_allow(work.next_pods(), victims)
             outcome = Outcome(victims) if is_hopeless else play(self._session, work, victims)

@@ -22,7 +22,6 @@ from tests.harness.agents import TWO_SOCKETS
 
 _Sampler = Callable[[Agent], Sample]
 _CONFIG, _CONTROL = "--config={}/config.yaml", "--socket={}/control.sock"
-_GATHER = f"gather {_CONFIG} {_CONTROL} -o {{}}/bundle.tar.gz"
 _HALVED = ("`explain`, offline", "`config check`", "`checkpoint show`", "`doctor`")  # on the sample machine
 _FIRST_STATUS = "the agent's CPU time for the first `status`"
 _MAJOR = (
@@ -102,7 +101,7 @@ def _list_samplers(plan: Plan, wanted: str) -> dict[str, _Sampler]:
         "`topology`": lambda agent: plan.time_command(agent.side, "pinfold", "topology", "--sysroot", agent.machine),
         "`podresources check`": command("podresources check --socket={}/pods.sock", shows="pinned-0000"),
         "`occupancy`": command("occupancy --socket={}/node.sock", shows="pinned-0000"),
-        "`gather`": command(_GATHER, shows="files"),
+        "`gather`": partial(_gather, plan),
         "`replay --check`": partial(_replay, plan),
         "PodResources `List`": lambda agent: time_grpc(agent.directory / "pods.sock", "/v1.PodResourcesLister/List"),
         "node service `Status`": partial(_call_node_service, "Status", b""),
@@ -132,9 +131,14 @@ def _measure_first_status(agent: Agent) -> Sample:
     return Sample(used)
 
 
+def _gather(plan: Plan, agent: Agent) -> Sample:
+    (agent.directory / "bundle.tar.gz").unlink(missing_ok=True)
+    return _command(plan, f"gather {_CONFIG} {_CONTROL} -o {{}}/bundle.tar.gz", shows="files")(agent)
+
+
 def _replay(plan: Plan, agent: Agent) -> Sample:
     if not (agent.directory / "bundle.tar.gz").exists():
-        _command(plan, _GATHER)(agent)
+        _gather(plan, agent)
     return _command(plan, "replay --check {}/bundle.tar.gz")(agent)
 
 

@@ -9,8 +9,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack, nullcontext
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
 
 import execnet
@@ -20,7 +19,6 @@ from xdist.workermanage import WorkerController
 
 from pinfold.support.process.worker import Worker
 from pinfold.support.servers.loop import ServingLoop
-from pinfold.topology.sysfs.capture import open_sample_machine
 from tests import rotation
 from tests.harness import delays, forked
 from tests.harness.collection import StaggeredCollection
@@ -245,19 +243,6 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     yield path
     if in_memory or is_scratch(path):  # frees its memory
         shutil.rmtree(path, ignore_errors=True)
-
-
-@pytest.fixture
-def unpacked_sample(monkeypatch: pytest.MonkeyPatch, sample_root: Path) -> None:
-    """Keep `--sample` from unpacking the sample machine for each command of the test. The commands only read it."""
-    for module in ("config.command", "explain.offline_node", "run.directory", "topology"):
-        monkeypatch.setattr(f"pinfold.commands.{module}.open_sample_machine", partial(nullcontext, sample_root))
-
-
-@pytest.fixture(scope="session")
-def sample_root() -> Iterator[Path]:
-    with open_sample_machine() as root:
-        yield root
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from pinfold.checkpoints.formats.state import encode
 from pinfold.commands.cli import main
 from pinfold.config.load import load
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.occupancy.delivery.cleanup import DEVICE_PLUGINS
 from pinfold.startup.last_failure import LastFailure, save_failure

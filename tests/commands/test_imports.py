@@ -12,7 +12,7 @@ import pytest
 
 from pinfold.commands import kubectl
 from pinfold.commands.cli import cli
-from tests.harness.agents import pod_text
+from tests.harness.agents import TWO_SOCKETS, pod_text
 
 pytestmark = pytest.mark.long(light=True)
 
@@ -87,11 +87,11 @@ def test_completion_of_a_command_name_imports_no_command():
         ("checkpoint show {pod}", 1, 85, ("pydantic", "yaml")),
     ],
 )
-def test_command_imports_only_what_it_needs(tmp_path, sample_root, words, status, limit, unneeded):
+def test_command_imports_only_what_it_needs(tmp_path, words, status, limit, unneeded):
     sockets = {key: {"socket": str(tmp_path / key)} for key in ("podResources", "nodeService", "control")}
     settings = {
         **sockets,
-        "node": {"root": str(sample_root)},
+        "node": {"root": str(TWO_SOCKETS)},
         "state": {"directory": str(tmp_path / "state")},
         "sources": {"manifests": {"path": str(tmp_path)}},
         "enforcement": {"backend": "none"},

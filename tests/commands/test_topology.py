@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
 from pinfold.commands.cli import main
-from tests.topology.sysfs.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES
+from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 
 def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:
@@ -34,16 +35,17 @@ def test_text_output_matches_the_golden_file(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.long(light=True)
-def test_capture_directory_and_its_archive_give_the_same_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_capture_directory_and_its_archive_give_the_same_json(capsys: pytest.CaptureFixture[str], tmp_path) -> None:
+    archive = shutil.make_archive(tmp_path / "machine", "gztar", FIXTURES / "two-socket-smt")
     from_directory = run(capsys, "--sysroot", str(FIXTURES / "two-socket-smt"), "-o", "json")
-    from_archive = run(capsys, "--sysroot", str(EXAMPLE_ARCHIVE), "-o", "json")
+    from_archive = run(capsys, "--sysroot", archive, "-o", "json")
     assert from_directory == from_archive
     assert json.loads(from_archive[1])["counts"]["cores"] == 16
 
 
 @pytest.mark.long(light=True)
 def test_svg_output_is_well_formed(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, _ = run(capsys, "--sysroot", str(EXAMPLE_ARCHIVE), "--output", "svg")
+    status, out, _ = run(capsys, "--sample", "--output", "svg")
     assert status == 0
     assert ElementTree.fromstring(out).tag == "{http://www.w3.org/2000/svg}svg"
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from pinfold.commands.cli import main
-from pinfold.commands.run.directory import unpack_sample_machine
+from pinfold.commands.run.directory import copy_sample_machine
 from tests.docs.pages import ROOT, fenced
 from tests.harness.agents import TWO_SOCKETS, running
 
@@ -32,7 +32,7 @@ def test_commands_print_what_the_page_shows_without_a_checkout(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    unpack_sample_machine(Path("try"))
+    copy_sample_machine(Path("try"))
     (commands,), (shown, _) = fenced(PAGE, "sh"), fenced(PAGE, "text")
     (*save, _, file), explain = map(shlex.split, commands.replace("\\\n", "").splitlines())
     Path(file).write_text(run(capsys, *save[1:])[1])

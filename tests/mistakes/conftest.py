@@ -11,7 +11,7 @@ from tests.mistakes.verdicts import check_mistakes
 
 
 @pytest.fixture(autouse=True)
-def no_host(tmp_path, monkeypatch, unpacked_sample):
+def no_host(tmp_path, monkeypatch):
     """Keep the commands from the configuration, the agent and the kubelet of the machine that runs the tests."""
     monkeypatch.chdir(tmp_path)
     for module in (load, misplaced):

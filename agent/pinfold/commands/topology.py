@@ -13,14 +13,14 @@ from pinfold.support.output import print_document, print_line, print_lines, seri
 from pinfold.topology.display.encoding import render_json
 from pinfold.topology.display.svg import render_svg
 from pinfold.topology.display.text import render_lines
-from pinfold.topology.sysfs.capture import open_sample_machine, open_sysroot
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
 
 
 def run_topology(sysroot: Path | None, output: str, sample: bool = False) -> None:
     if sample and sysroot is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
-    with open_sample_machine() if sample else open_sysroot(sysroot or _find_machine()) as root:
+    with open_sysroot(SAMPLE_MACHINE if sample else sysroot or _find_machine()) as root:
         topology, devices = read_topology(root), list_devices(root)
     if output == "text":
         print_lines(render_lines(topology, terminal_width(), devices))

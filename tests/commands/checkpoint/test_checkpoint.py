@@ -17,7 +17,7 @@ from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.checkpoints.store import StateStore
 from pinfold.commands.cli import main
 from pinfold.config.load import load
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import CPUState, FirstGrant, State
 from tests.harness.device_node import ALL, GPU

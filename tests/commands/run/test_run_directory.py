@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -26,9 +27,9 @@ from pinfold.commands.common.agent_discovery import (
 )
 from pinfold.commands.run.directory import (
     build_directory_settings,
+    copy_sample_machine,
     find_free_port,
     prepare_directory,
-    unpack_sample_machine,
     write_settings,
 )
 from pinfold.config.load import load
@@ -40,7 +41,6 @@ from tests.harness.forked import PINFOLD, run_pinfold, start_process
 from tests.harness.marks import real_as_root
 from tests.harness.ports import reserve_port
 from tests.harness.waiting import wait_until
-from tests.topology.sysfs.sysfs_machines import EXAMPLE_ARCHIVE
 
 
 @pytest.fixture
@@ -224,7 +224,7 @@ def test_topology_and_config_check_show_the_sample_machine(directory: Path, caps
     sample = output("topology", "--sample").out
     assert sample == (TWO_SOCKETS / "topology.golden").read_text()
     assert "online 0-31" in output("config", "check", "--sample", f"--config={config}").out
-    write_settings(directory, {**build_directory_settings(directory), **unpack_sample_machine(directory)})
+    write_settings(directory, {**build_directory_settings(directory), **copy_sample_machine(directory)})
     with register_agent_directory(directory), socket.socket(socket.AF_UNIX) as control:
         control.bind(str(directory / "control.sock"))
         beside = output("topology")
@@ -286,7 +286,8 @@ def test_command_line_overrides_are_written_for_the_other_commands(directory: Pa
 
 @pytest.mark.long(light=True)
 def test_agent_runs_on_an_archived_machine(tmp_path: Path) -> None:
-    node = {"root": str(EXAMPLE_ARCHIVE), "kubeletRoot": str(tmp_path / "kubelet")}
+    archive = shutil.make_archive(tmp_path / "machine", "gztar", TWO_SOCKETS)
+    node = {"root": archive, "kubeletRoot": str(tmp_path / "kubelet")}
     with running(tmp_path, node=node) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.until_pod("db")
@@ -319,7 +320,7 @@ def test_release_acts_on_the_agent_of_the_given_configuration(directory: Path, t
 def test_release_never_falls_back_to_a_trial_agent(directory: Path, tmp_path: Path, monkeypatch) -> None:
     stopped = tmp_path / "stopped"
     config = prepare_directory(stopped, CPUSet.parse("0"))
-    write_settings(stopped, build_directory_settings(stopped) | unpack_sample_machine(stopped))
+    write_settings(stopped, build_directory_settings(stopped) | copy_sample_machine(stopped))
     (stopped / "state").mkdir()
     (tmp_path / "invalid.yaml").write_text("contrl: {socket: control.sock}")
     with sample_agent(directory):

@@ -6,27 +6,20 @@
 
 from __future__ import annotations
 
-import gzip
-import io
 import shutil
-import tarfile
-import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-import pinfold.tools.examples
 from pinfold.model.cpuset import CPUSet
 from pinfold.topology.display.encoding import render_json
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE
 from pinfold.topology.sysfs.reader import read_topology
 from tests.harness.topology_text import render_text
 from tests.topology.sysfs.sysfs_tree import Style, TreeCache, TreeCPU, TreeMachine, TreeNode, regular, write_tree
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 FIXTURES = REPOSITORY / "fixtures" / "sysfs"
-EXAMPLE_ARCHIVE = Path(pinfold.tools.examples.__file__).with_name(
-    "two-socket-smt.tar.gz"
-)  # also where a wheel is tested
 
 
 def two_socket_smt() -> TreeMachine:
@@ -122,19 +115,8 @@ def tree_files(root: Path) -> dict[str, str]:
     return {str(path.relative_to(root)): path.read_text(encoding="ascii") for path in paths}
 
 
-def archive_bytes(root: Path) -> bytes:
-    """Return a reproducible .tar.gz of the tree."""
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
-        for name, text in tree_files(root).items():
-            member = tarfile.TarInfo(name)
-            member.size = len(text)
-            tar.addfile(member, io.BytesIO(text.encode("ascii")))
-    return gzip.compress(packed.getvalue(), mtime=0)
-
-
 def write_all() -> None:
-    """Write built trees, golden files and the example archive."""
+    """Write built trees, golden files and the sample machine."""
     for name, (machine, style) in MACHINES.items():
         for part in ("sys", "proc"):
             shutil.rmtree(FIXTURES / name / part, ignore_errors=True)
@@ -143,10 +125,8 @@ def write_all() -> None:
         topology = read_topology(directory)
         (directory / "topology.golden").write_text(render_text(topology), encoding="utf-8")
         (directory / "topology.json").write_text(render_json(topology), encoding="utf-8")
-    with tempfile.TemporaryDirectory() as scratch:
-        machine, style = MACHINES["two-socket-smt"]
-        EXAMPLE_ARCHIVE.parent.mkdir(exist_ok=True)
-        EXAMPLE_ARCHIVE.write_bytes(archive_bytes(write_tree(Path(scratch), machine, style)))
+    shutil.rmtree(SAMPLE_MACHINE)
+    write_tree(SAMPLE_MACHINE, *MACHINES["two-socket-smt"])
 
 
 if __name__ == "__main__":

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from pinfold.topology.display.encoding import render_json
-from pinfold.topology.sysfs.capture import open_sysroot
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
 from tests.harness.shared import SHARED
 from tests.harness.topology_text import render_text
-from tests.topology.sysfs.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES, MACHINES, tree_files
+from tests.topology.sysfs.sysfs_machines import FIXTURES, MACHINES, tree_files
 from tests.topology.sysfs.sysfs_reading import groups
 from tests.topology.sysfs.sysfs_tree import Style, regular, write_tree
 
@@ -51,9 +51,8 @@ def test_generated_fixtures_are_up_to_date(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long(light=True)
-def test_example_archive_matches_two_socket_fixture() -> None:
-    with open_sysroot(EXAMPLE_ARCHIVE) as root:
-        assert read_topology(root) == read_topology(FIXTURES / "two-socket-smt")
+def test_sample_machine_matches_two_socket_fixture() -> None:
+    assert tree_files(SAMPLE_MACHINE) == tree_files(FIXTURES / "two-socket-smt")
 
 
 # --- the corpus ---

@@ -40,7 +40,7 @@ from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import print_document, print_line, print_lines, print_result
 from pinfold.topology.discovery import policy_machine
-from pinfold.topology.sysfs.capture import open_sample_machine, open_sysroot
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
 
 
@@ -76,7 +76,7 @@ def run_check(config: Path | None, flags: tuple[str, ...], root: Path | None, sa
     elif root is not None:
         target = Target.CAPTURE
     loaded = load(find_config(config), parse_config_overrides(flags))
-    with open_sample_machine() if sample else open_sysroot(root or Path(loaded.config.node.root)) as directory:
+    with open_sysroot(SAMPLE_MACHINE if sample else root or Path(loaded.config.node.root)) as directory:
         loaded = inherit_from_kubelet(loaded, capture=None if target is Target.THIS_NODE else directory)
         errors = []
         for finding in check_config(loaded, directory, target):

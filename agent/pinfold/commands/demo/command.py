@@ -20,7 +20,7 @@ import yaml
 
 from pinfold.client import connect, connect_pod_resources, get_occupancy
 from pinfold.commands.demo.agent_process import WAIT_SECONDS, DemoAgent, DemoError, run_demo_agent
-from pinfold.commands.run.directory import find_writable_cgroup_hierarchy, unpack_sample_machine
+from pinfold.commands.run.directory import find_writable_cgroup_hierarchy
 from pinfold.commands.status import format_pod_table
 from pinfold.daemon.control.client import ControlClient
 from pinfold.errors import AgentError
@@ -33,6 +33,7 @@ from pinfold.support.display.table import WIDE_NOTE
 from pinfold.support.display.terminal_text import labelled, wrap_line
 from pinfold.support.output import print_lines, terminal_width
 from pinfold.topology.discovery import policy_machine
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE
 from pinfold.topology.sysfs.reader import read_topology
 
 _MAX_WIDTH = 80
@@ -207,10 +208,10 @@ def _wait_for_pid(pid_file: Path) -> int:
 
 def _run_demo_on_sample_machine(directory: Path) -> None:
     _print(["", "The sample machine (simulated): 2 sockets, 2 NUMA nodes, 32 CPUs with SMT"])
-    root = unpack_sample_machine(directory)["node.root"]
+    directory.mkdir()
     (directory / "queues.yaml").write_text(_read_example("queues.yaml"), encoding="utf-8")
     settings = {
-        "node": {"root": root, "name": "sample"},
+        "node": {"root": str(SAMPLE_MACHINE), "name": "sample"},
         "reservedSystemCPUs": "0,16",
         "memoryManagerPolicy": "Static",
         "evictionHard": {},

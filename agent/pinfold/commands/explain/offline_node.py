@@ -23,7 +23,7 @@ from pinfold.policies.managers import start
 from pinfold.support.output import print_line
 from pinfold.tools.support_bundle.archive import CONFIG, SupportArchiveError, is_support_archive, read_member
 from pinfold.topology.discovery import policy_machine
-from pinfold.topology.sysfs.capture import open_sample_machine, open_sysroot
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
 
 _SAMPLE_CONFIG = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0"}  # as with `pinfold run --sample`
@@ -53,7 +53,7 @@ def open_offline_node(
     else:
         loaded = load(config_path, flags)
         config = loaded.config
-    with open_sample_machine() if sample else open_sysroot(root or Path(config.node.root)) as directory:
+    with open_sysroot(SAMPLE_MACHINE if sample else root or Path(config.node.root)) as directory:
         is_this_node = root is None and not sample
         config = inherit_from_kubelet(replace(loaded, config=config), None if is_this_node else directory).config
         machine = policy_machine(read_topology(directory))

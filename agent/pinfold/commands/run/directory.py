@@ -42,7 +42,7 @@ from pinfold.startup.exit_reason import recording_failure
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.file_types import exists, is_dir
 from pinfold.support.output import print_lines
-from pinfold.topology.sysfs.capture import open_sample_machine
+from pinfold.topology.sysfs.capture import SAMPLE_MACHINE
 from pinfold.topology.sysfs.reader import read_topology
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -109,15 +109,14 @@ def prepare_directory(directory: Path, online_cpus: CPUSet) -> Path:
     return directory / CONFIG_NAME
 
 
-def unpack_sample_machine(directory: Path) -> dict[str, Any]:
-    """Unpack the sample machine into an agent's directory, and return the settings (by dotted key) that simulate it.
+def copy_sample_machine(directory: Path) -> dict[str, Any]:
+    """Copy the sample machine into an agent's directory, and return the settings (by dotted key) that simulate it.
 
     Raises BadInputError if the directory is not writable.
     """
     root = directory / SAMPLE_NAME
     try:
-        with open_sample_machine() as unpacked:
-            shutil.copytree(unpacked, root, dirs_exist_ok=True)
+        shutil.copytree(SAMPLE_MACHINE, root, copy_function=shutil.copyfile, dirs_exist_ok=True)
     except OSError as error:
         raise BadInputError(f"{root}: {error.strerror or error}", hint="choose a writable directory") from error
     return {"node.root": str(root), "node.name": "sample", "enforcement.backend": "none"}
@@ -305,7 +304,7 @@ def _start_agent(
             f"{directory}: an agent has already run here without --sample",
             hint="delete the directory, or choose another one",
         )
-    machine = unpack_sample_machine(directory) if sample or has_sample else {}
+    machine = copy_sample_machine(directory) if sample or has_sample else {}
     own = prepare_directory(directory, read_topology(Path(machine.get("node.root", "/"))).lists.online)
     # the cgroup name must be stable across restarts, because processes may still be running in that cgroup
     parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"

@@ -16,12 +16,13 @@ import tempfile
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.resources import as_file, files
 from pathlib import Path
 from typing import IO, cast
 
 from pinfold.errors import BadInputError
 from pinfold.topology.sysfs.files import MAX_FILE_BYTES
+
+SAMPLE_MACHINE = Path(__file__).with_name("sample_machine")  # 32 CPUs in two NUMA nodes
 
 # The largest real tree seen (144 CPUs, all files kept) has 24,000 members in 30 MB of tar.
 MAX_MEMBERS = 200_000
@@ -79,13 +80,6 @@ def open_sysroot(path: Path) -> Iterator[Path]:
         except (tarfile.TarError, lzma.LZMAError, zlib.error, EOFError, OSError) as error:
             raise ArchiveError(f"{path}: cannot be unpacked: {error}") from error
         yield Path(directory)
-
-
-@contextmanager
-def open_sample_machine() -> Iterator[Path]:
-    """Yield the root directory of the sample machine, which has 32 CPUs in two NUMA nodes."""
-    with as_file(files("pinfold.tools.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as root:
-        yield root
 
 
 def _unpack_archive(path: Path, directory: Path) -> None:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
 
 from pinfold.explain.rules.advice import LESS_STRICT
+from pinfold.model.cpuset import NodeMask
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.rejection_hints import refer_to_explain
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.differences import RESIZE_REASONS
-from pinfold.policies.grants import fresh
+from pinfold.policies.grants import fresh, holds
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
@@ -41,6 +44,15 @@ class Remedies:
 
     hint: str = ""
     pods_in_the_way: tuple[str, ...] = ()  # the resize ends if any one of them is deleted
+
+
+class _Neighbor(NamedTuple):
+    """A pod, and the place and size of its allocation."""
+
+    record: PodRecord
+    numa_nodes: NodeMask = 0
+    cpus: int = 0
+    memory_bytes: int = 0
 
 
 def has_waiting_resize(record: PodRecord) -> bool:
@@ -117,25 +129,27 @@ class RemedyFinder:
 
         The smallest with the lowest priority comes first.
         """
-        grants = self.state.grants
-        own_nodes = numa_nodes_of_pod(self.managers, grants, uid)
-
-        def size(record: PodRecord) -> tuple[bool, int, int]:
-            other = record.pod.uid
-            is_near = bool(numa_nodes_of_pod(self.managers, grants, other) & own_nodes)
-            return (
-                is_near,
-                len(grants.cpu.held_by(other)),
-                sum(block.size for block in charged_blocks(grants.memory, other)),
-            )
-
-        neighbors = []
-        for other, record in self.state.pods.items():
-            if other != uid and not is_critical_pod(record.pod) and not is_static_pod(record.pod):
-                neighbors.append(record)
+        own_nodes = numa_nodes_of_pod(self.managers, self.state.grants, uid)
+        neighbors = [each for each in self._neighbors if each.record.pod.uid != uid]
         count = min(_MAX_NEIGHBORS, max(1, _MAX_REPEATED_RESIZES // len(self.waiting)))
-        largest = sorted(neighbors, key=size)[-count:]
+        neighbors.sort(key=lambda each: (bool(each.numa_nodes & own_nodes), each.cpus, each.memory_bytes))
+        largest = [each.record for each in neighbors[-count:]]
         return sorted(largest, key=lambda record: record.pod.priority or 0), len(neighbors) <= count
+
+    @cached_property
+    def _neighbors(self) -> list[_Neighbor]:
+        """The pods that a remedy may name."""
+        grants, neighbors = self.state.grants, []
+        for uid, record in self.state.pods.items():
+            if is_critical_pod(record.pod) or is_static_pod(record.pod):
+                continue
+            if not holds(grants, uid):
+                neighbors.append(_Neighbor(record))
+                continue
+            memory_bytes = sum(block.size for block in charged_blocks(grants.memory, uid))
+            numa_nodes = numa_nodes_of_pod(self.managers, grants, uid)
+            neighbors.append(_Neighbor(record, numa_nodes, len(grants.cpu.held_by(uid)), memory_bytes))
+        return neighbors
 
     def fits_if_recreated(self, uid: str) -> bool:
         """Return whether a replacement with the pod's newest size gets its allocation now."""

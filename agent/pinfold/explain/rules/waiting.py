@@ -51,9 +51,8 @@ class WaitingPods:
     seen: Observation
     rejected: Mapping[str, RejectedPod] = field(default_factory=dict)
     handlers: Handlers = ()
-    before_trial: Callable[[], None] = lambda: (
-        None
-    )  # see `Managers`; a search that it ends is repeated by the next reader
+    # see `Managers`; a search that it ends is repeated by the next reader
+    before_trial: Callable[[], None] = lambda: None
     # by name: a rejection and its current form without advice. It depends only on the node, so it outlives other changes.
     repeated: dict[str, tuple[RejectedPod, RejectedPod]] = field(default_factory=dict)
     failures: dict[str, Problem] = field(default_factory=dict, init=False)  # of the searches so far, by their text
@@ -126,9 +125,9 @@ class WaitingPods:
         state = self.state
         if not (uids := [uid for uid, record in state.pods.items() if _may_be_outdated(record)]):
             return state
-        pods = dict(state.pods)
+        pods, amounts = dict(state.pods), PodAmounts()
         for uid in uids:  # one by one, so that a pod that would fit now changes nothing for the others
-            run = replace(self.start_run(), uids=[uid], handlers=handlers)
+            run = replace(self.start_run(), amounts=amounts, uids=[uid], handlers=handlers)
             try_resizes(run, retry=True)
             place(run, retry=True)
             if run.state.grants == state.grants and _describe_wait(run.state.pods[uid]) == _describe_wait(pods[uid]):

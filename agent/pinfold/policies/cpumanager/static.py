@@ -318,8 +318,7 @@ def affine_cpus(manager: CPUManager, affinity: NodeMask) -> CPUSet:
 
 def numa_nodes_of(topology: CPUTopology, cpus: CPUSet) -> NodeMask | None:
     """Return the NUMA nodes of these CPUs; None if the machine has none of the CPUs."""
-    found = {topology.by_id[cpu].numa for cpu in cpus & topology.all}
-    return node_mask(found) if found else None
+    return node_mask(node for node, mask in topology.numa_masks.items() if mask & cpus.mask) or None
 
 
 def cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:

@@ -17,12 +17,20 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.commands import node, plugin, queues, startup
+from benchmarks.commands import kubernetes_node, node, plugin, queues, startup
 from benchmarks.commands.sides import install_current, install_previous
 from benchmarks.commands.timing import Plan, Result
 from benchmarks.harness.figure import Scale
 from benchmarks.harness.row import Row
 
+_SUBJECTS = (
+    startup.measure,
+    node.measure,
+    kubernetes_node.measure,
+    node.measure_rejected_pod,
+    queues.measure,
+    plugin.measure,
+)
 QUICK_PLAN = Plan(sizes=("small",), quick=True)
 
 
@@ -37,6 +45,6 @@ def measure(plan: Plan) -> Iterator[Result]:
         sides = [install_current(directory / "now")]
         if plan.with_previous:
             sides.append(install_previous(directory / "previous"))
-        for subject in (startup.measure, node.measure, node.measure_rejected_pod, queues.measure, plugin.measure):
+        for subject in _SUBJECTS:
             for size in plan.sizes:
                 yield from subject(plan, sides, size)

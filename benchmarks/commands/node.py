@@ -22,7 +22,13 @@ from tests.harness.agents import TWO_SOCKETS
 
 _Sampler = Callable[[Agent], Sample]
 _CONFIG, _CONTROL = "--config={}/config.yaml", "--socket={}/control.sock"
-_HALVED = ("`explain`, offline", "`config check`", "`checkpoint show`", "`doctor`")  # on the sample machine
+_HALVED = (
+    "`explain --sample`",
+    "`explain`, offline",
+    "`config check`",
+    "`checkpoint show`",
+    "`doctor`",
+)  # on the sample machine
 _FIRST_STATUS = "the agent's CPU time for the first `status`"
 _MAJOR = (
     _FIRST_STATUS,
@@ -44,6 +50,7 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
             agent = agents[side.version] = Agent(side, size, machine, pods, resized, shape.waiting)
             stack.enter_context(closing(agent))
             (agent.directory / "wanted.json").write_text(wanted)
+            (agent.directory / "small.json").write_text(json.dumps(make_pod("small", [4000, 500], 1024)))
         works = []
         for name, sampler in _list_samplers(plan, wanted).items():
             share = 0.5 if size == "small" and name in _HALVED else None
@@ -91,6 +98,7 @@ def _list_samplers(plan: Plan, wanted: str) -> dict[str, _Sampler]:
         "`status`": command(f"status {_CONTROL}", shows="pinned-0000"),
         "`explain`": command(f"explain {_CONTROL} {{}}/wanted.json", 1, "wanted"),
         "`explain`, offline": command(f"explain {_CONFIG} {{}}/wanted.json", shows="wanted"),
+        "`explain --sample`": command("explain --sample {}/small.json", shows="small"),
         "`config check`": command(f"config check {_CONFIG}"),
         "`config show`": command(f"config show {_CONFIG}", shows="single-numa-node"),
         "`config reload`": command(f"config reload {_CONTROL}"),

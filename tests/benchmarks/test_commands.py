@@ -25,6 +25,7 @@ def test_selected_work_is_measured_on_a_real_agent_and_accountant() -> None:
         "| `pinfold --help`",
         "| Completion of a command",
         "| The agent's CPU time for the first `status`",
+        "| The agent's CPU time for the first `status`, on Kubernetes",
         "| `queues reclaim` of a node",
         "| The accountant's `ListQueues`",
     ]

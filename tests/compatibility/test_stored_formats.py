@@ -14,7 +14,8 @@ from pinfold.checkpoints.formats import state as state_file
 from pinfold.checkpoints.mode import Mode, ModeFile
 from pinfold.enforcement.records.late_start_record import LateStartsFile
 from pinfold.isolation.host_record import HostRecordFile
-from pinfold.isolation.rules.cpus import IsolationTarget, OriginalHostAffinities, SavedAffinity
+from pinfold.isolation.rules.cpus import OriginalHostAffinities, SavedAffinity
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.devices import NodeDevices
 from pinfold.model.occupancy import STATUS_ANNOTATION

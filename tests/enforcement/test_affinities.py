@@ -11,7 +11,7 @@ import pytest
 from pinfold.daemon.pins.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.rules.own_affinity import REMEMBERED_SECONDS
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from pinfold.support.process.bounded_calls import BoundedCalls
 from tests.isolation.scripted_host import ScriptedHost, goal

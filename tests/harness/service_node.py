@@ -22,7 +22,7 @@ from pinfold.enforcement.cgroups.enforcer import CgroupEnforcer
 from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.quantity import Quantity
 from pinfold.pins.exec_cgroups import ExecCgroups

@@ -16,7 +16,8 @@ from pinfold.enforcement.affinities import AffinityReader
 from pinfold.isolation.affinity_keeper import AffinityKeeper
 from pinfold.isolation.host_record import HostRecordFile
 from pinfold.isolation.isolator import Isolator
-from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget, workload_cgroups
+from pinfold.isolation.rules.cpus import DesiredIsolation, workload_cgroups
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import HostFiles, HostSettings
 from pinfold.isolation.unit_settings import UnitReader
 from pinfold.model.cpuset import CPUSet

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget
+from pinfold.isolation.rules.cpus import DesiredIsolation
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from tests.isolation.scripted_host import ScriptedHost, goal
 

@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from pinfold.isolation.host_record import NAME
-from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget
+from pinfold.isolation.rules.cpus import DesiredIsolation
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from tests.enforcement.cgroups.scripted_manager import RefusalError, ScriptedManager
 from tests.isolation.scripted_host import ScriptedHost, failures, goal

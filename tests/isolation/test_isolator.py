@@ -12,7 +12,8 @@ from dataclasses import replace
 import pytest
 
 from pinfold.isolation.host_record import NAME, DamagedHostRecordError
-from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget
+from pinfold.isolation.rules.cpus import DesiredIsolation
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import HOST_MOUNTS
 from pinfold.model.cpuset import CPUSet
 from tests.harness.faults import nothing

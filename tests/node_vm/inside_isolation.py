@@ -330,7 +330,8 @@ def isolate_until(writes: int) -> int:
     """Apply host isolation in a child process that is killed after `writes` kernel writes, and return its exit status."""
     from pinfold.isolation.host_record import HostRecordFile
     from pinfold.isolation.isolator import Isolator
-    from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget, workload_cgroups
+    from pinfold.isolation.rules.cpus import DesiredIsolation, workload_cgroups
+    from pinfold.isolation.rules.targets import IsolationTarget
     from pinfold.isolation.settings import HostFiles, HostSettings
     from pinfold.model.cpuset import CPUSet
 

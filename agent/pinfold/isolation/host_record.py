@@ -10,7 +10,8 @@ from typing import Any
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file, sync_directory
 from pinfold.errors import AgentError
-from pinfold.isolation.rules.cpus import IsolationTarget, Key, OriginalHostAffinities, SavedAffinity
+from pinfold.isolation.rules.cpus import Key, OriginalHostAffinities, SavedAffinity
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 
 NAME = file_names.HOST_ISOLATION

@@ -27,7 +27,6 @@ from pinfold.isolation.rules.cpus import (
     AffinitySetting,
     AffinityWrite,
     DesiredIsolation,
-    IsolationTarget,
     Key,
     OriginalHostAffinities,
     affinity_setting_name,
@@ -38,6 +37,7 @@ from pinfold.isolation.rules.cpus import (
     original_cpus,
     plan_affinity_writes,
 )
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import (
     HostSettingError,
     HostSettings,

@@ -19,7 +19,8 @@ from pinfold.enforcement.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgro
 from pinfold.enforcement.cgroups.v2 import CgroupV2
 from pinfold.enforcement.rules.systemd_units import is_workload_cgroup
 from pinfold.errors import AgentError
-from pinfold.isolation.rules.cpus import DEFAULT_IRQ, AffinitySetting, IsolationTarget, Key, contains_workload_cgroup
+from pinfold.isolation.rules.cpus import DEFAULT_IRQ, AffinitySetting, Key, contains_workload_cgroup
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUListError, CPUSet
 from pinfold.model.text.plurals import format_cpus
 from pinfold.policies.host_units.conflicts import parent_cgroup

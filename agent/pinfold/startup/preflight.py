@@ -32,7 +32,6 @@ from pinfold.model.problems import Problem
 from pinfold.model.versions import ALIGN_BY_SOCKET, NEWEST_RULES_MINOR, is_version_at_least
 from pinfold.policies.feature_gates import known_gates, similar_gates_pattern
 from pinfold.startup.foreign_state import require_own_state
-from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.ports import HTTPAddressError, PortInUseError, bind_socket
 from pinfold.support.servers.sockets import SocketFile, SocketPathError, check_sockets_not_in_use
 from pinfold.support.servers.supervisor import describe_taken_port
@@ -71,10 +70,10 @@ def config_errors(config: Config) -> Iterator[AgentError]:
     Whether a socket or a port is in use is checked only if no agent runs.
     """
     get_kubelet = cache(partial(discover_kubelet, config))
-    with ServingLoop() as loop, ExitStack() as stack:
+    with ExitStack() as stack:
         checks: list[Callable[[], object]] = [
             partial(check_state_owner, config, get_kubelet),
-            partial(pod_sources, config, loop),
+            partial(_check_sources, config),
             partial(_check_backend, config, stack, get_kubelet),
             *_startup_checks(config),
         ]
@@ -88,6 +87,14 @@ def config_errors(config: Config) -> Iterator[AgentError]:
                 yield error
             except OSError as error:
                 yield AgentError(f"{error.filename}: {error.strerror}", hint="check the path and its permissions")
+
+
+def _check_sources(config: Config) -> None:
+    if config.sources.pods or config.sources.kubelet or config.sources.apiserver:
+        from pinfold.support.servers.loop import ServingLoop
+
+        with ServingLoop() as loop:
+            pod_sources(config, loop)
 
 
 def _check_backend(config: Config, stack: ExitStack, get_kubelet: Callable[[], Kubelet]) -> None:

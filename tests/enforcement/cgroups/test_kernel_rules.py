@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import HostSettings
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cgroup_settings import Settings

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES, Change
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.state import PolicyInForce, State
 from pinfold.policies.managers import Managers

@@ -15,7 +15,7 @@ from pinfold.config.resolve.managers import hugepages_for_report, manager_config
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.node_rules import LoopOptions, NodeRules
 from pinfold.enforcement.cgroups.hugetlb import are_hugepages_charged_as_memory
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.quantity import Quantity
 from pinfold.policies.managers import policy_in_force, start

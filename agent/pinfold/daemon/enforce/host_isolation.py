@@ -35,7 +35,7 @@ from pinfold.isolation.isolator import (
     Isolator,
     TargetIsolationResult,
 )
-from pinfold.isolation.rules.cpus import DesiredIsolation, IsolationTarget
+from pinfold.isolation.rules.cpus import DesiredIsolation
 from pinfold.isolation.rules.isolated_pins import (
     IsolatedPods,
     WatchedPin,
@@ -43,6 +43,7 @@ from pinfold.isolation.rules.isolated_pins import (
     list_deciding_cgroups,
     select_isolated_cpus,
 )
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import HostSettingError, HostSettings, check_service_isolation_support
 from pinfold.isolation.unit_settings import UnitReader
 from pinfold.isolation.watch import FILE_CHANGES, NEW_CHILDREN, REMOVED_CHILDREN, WRITES, ChangeWatch

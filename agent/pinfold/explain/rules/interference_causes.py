@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from pinfold.enforcement.rules.interference import CPUTimes
-from pinfold.isolation.rules.cpus import IsolationTarget
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.text.plurals import format_count, format_cpus
 

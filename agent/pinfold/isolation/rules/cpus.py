@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from functools import cached_property
 from itertools import product
 from pathlib import PurePosixPath
 
 from pinfold.enforcement.rules.systemd_units import exec_slice
 from pinfold.isolation.rules.isolated_pins import WatchedPin
+from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cgroup_names import CgroupNameError, Driver, KubepodsCgroup
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.policies.host_units.conflicts import (
@@ -33,14 +33,6 @@ from pinfold.policies.host_units.conflicts import (
 )
 
 DEFAULT_IRQ = "default"
-
-
-class IsolationTarget(StrEnum):
-    """Host activity that can be kept off exclusive CPUs. The values are the keys of `enforcement.hostIsolation`."""
-
-    SERVICES = "services"
-    INTERRUPTS = "interrupts"
-    WORKQUEUES = "workqueues"
 
 
 Key = tuple[

@@ -116,7 +116,7 @@ class Cycle:
     """The mutable state of the simulated cluster during scheduling cycles.
 
     now: the current Unix time, which determines whether preemption delays have passed.
-    explained: the name of the job for which detailed reasons are recorded.
+    explained: the name of the job for which detailed reasons are recorded. The reasons of other jobs can then be empty.
     before_trial: called before each job and each scenario is tried. It may raise, to end a run that is no longer needed.
     """
 
@@ -264,7 +264,7 @@ class Cycle:
             return explained(capacity)
         nodes = place(job.gang, self._room, pods, work.held)
         if nodes is None:
-            return no_room(pods, self._room)
+            return no_room(pods, self._room) if self._explained in ("", job.name) else ""
         located = [self._room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
         self._start_pods(work, located, immediately=self._bind_to_idle_capacity(located))
         started_pods_by_job.setdefault(job.name, []).extend(

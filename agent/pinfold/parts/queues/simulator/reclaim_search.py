@@ -238,8 +238,9 @@ class Givers:
 
     def includes(self, queue: str) -> bool:
         """Return whether a queue and all its ancestors are candidates for reclaim."""
-        path = ancestry(self._shares, queue)
-        return bool(path) and all(self.may_give(share.queue.name) for share in reversed(path))
+        if (share := self._shares.get(queue)) is None:
+            return False
+        return (share.parent not in self._shares or self.includes(share.parent)) and self.may_give(queue)
 
     def may_give(self, queue: str) -> bool:
         """Return whether a queue is a candidate for reclaim. A parent queue must be checked before its children."""

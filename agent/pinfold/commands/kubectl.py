@@ -253,7 +253,10 @@ def normalize_arguments(arguments: Sequence[str]) -> list[str]:
 def main(args: Sequence[str] | None = None) -> None:
     """Run the `kubectl pinfold` command line."""
     gc.disable()  # responses have millions of objects and no cycles; collecting them would double the time
-    run_command(cli, "kubectl pinfold", normalize_arguments(sys.argv[1:] if args is None else args))
+    try:
+        run_command(cli, "kubectl pinfold", normalize_arguments(sys.argv[1:] if args is None else args))
+    finally:
+        gc.freeze()  # skip the interpreter's full collection at exit
 
 
 if __name__ == "__main__":

@@ -1,30 +1,20 @@
-"""A snapshot of everything that explains an admission, so that `pinfold explain` can evaluate manifests in its own process."""
+"""A snapshot of everything that explains an admission."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
 
-from pinfold.checkpoints.formats import state as state_format
 from pinfold.explain.display.explanation import Explanation, explain_each
 from pinfold.explain.rules.queue_finding import QueuePreview
-from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.queue import QUEUE_LABEL
-from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.model.state import State
-from pinfold.pods.formats.resource_lists import decode_resources, encode_resources
-from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_pod
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate
-from pinfold.policies.managers import Managers, start
-from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.observation import RejectedPod
-from pinfold.support.parsing.fields import Field
-
-if TYPE_CHECKING:
-    from pinfold.reconcile.decision_log.node import JSONObject
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,88 +43,3 @@ class AdmissionSnapshot:
             queues=queues,
             rejected=self.rejected,
         )
-
-
-def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
-    """Encode a snapshot as JSON values. The format is internal: only the same version of pinfold decodes it."""
-    machine, devices = node.managers.machine, node.devices
-    from pinfold.reconcile.decision_log.records import encode_config, encode_device_nodes, topology_record
-
-    return {
-        "machine": topology_record(machine)["input"],
-        "memoryBytes": machine.memory_bytes,
-        "isolated": str(machine.isolated),
-        "config": encode_config(node.managers.config),
-        "removesPodQuotas": node.managers.config.removes_pod_quotas,
-        "capacity": encode_resources(node.capacity.capacity),
-        "allocatable": encode_resources(node.capacity.allocatable),
-        "hasKubelet": node.capacity.has_kubelet,
-        "state": state_format.encode(node.state).decode(),
-        "hugepages": node.hugepages
-        and [node.hugepages.rule, [[key, dict(each)] for key, each in node.hugepages.free.items()]],
-        "paused": node.is_paused,
-        "queueLabel": node.queue_label,
-        "rejected": [[encode_stored_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
-        "devices": {
-            "pods": {
-                uid: {name: encode_device_nodes(held) for name, held in each.items()}
-                for uid, each in devices.pods.items()
-            },
-            "allocatable": None if devices.allocatable is None else encode_device_nodes(devices.allocatable),
-            "asked": None if devices.asked is None else sorted(devices.asked),
-            "tokens": {uid: sorted(ids) for uid, ids in devices.tokens.items()},
-            "claimable": encode_device_nodes(devices.claimable),
-            "claims": {uid: [claims.devices, sorted(claims.resources)] for uid, claims in devices.claims.items()},
-            "plain": {name: getattr(devices, name) for name in _PLAIN_DEVICE_FIELDS},
-        },
-    }
-
-
-_PLAIN_DEVICE_FIELDS = ("answering", "wait_seconds", "error", "has_tokens", "kubelet_policy", "kubelet_scope")
-
-
-def _decode_claims(devices: Iterable[tuple[str, str, int | None, list[str]]], resources: Iterable[str]) -> PodClaims:
-    claimed = (ClaimedDevice(driver, name, node, tuple(containers)) for driver, name, node, containers in devices)
-    return PodClaims(tuple(claimed), frozenset(resources))
-
-
-def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
-    """Decode the output of `encode_snapshot`."""
-    root, devices, hugepages = Field(fields), fields["devices"], fields["hugepages"]
-    from pinfold.reconcile.decision_log.node import decode_config, decode_machine
-
-    machine = replace(
-        decode_machine(fields["machine"]),
-        memory_bytes=fields["memoryBytes"],
-        isolated=CPUSet.parse(fields["isolated"]),
-    )
-    config = replace(
-        decode_config(fields["config"]),
-        feature_gates=fields["config"]["feature_gates"],
-        removes_pod_quotas=fields["removesPodQuotas"],
-    )
-    amounts = decode_resources(root["capacity"]), decode_resources(root["allocatable"])
-    from pinfold.reconcile.decision_log.records import decode_device_nodes
-
-    return AdmissionSnapshot(
-        start(machine, config),
-        NodeCapacity(*amounts, has_kubelet=fields["hasKubelet"]),
-        state_format.decode(fields["state"].encode()),
-        hugepages and FreeHugepages(FreeHugepagesRule(hugepages[0]), dict(hugepages[1])),
-        fields["paused"],
-        NodeDevices(
-            pods={uid: each.mapping(decode_device_nodes) for uid, each in root["devices"]["pods"].entries()},
-            allocatable=None
-            if devices["allocatable"] is None
-            else decode_device_nodes(devices["allocatable"], "devices"),
-            asked=None if devices["asked"] is None else frozenset(devices["asked"]),
-            tokens={uid: frozenset(ids) for uid, ids in devices["tokens"].items()},
-            claimable=decode_device_nodes(devices.get("claimable", {}), "claimable"),
-            claims={uid: _decode_claims(*fields) for uid, fields in devices.get("claims", {}).items()},
-            **devices["plain"],
-        ),
-        fields.get("queueLabel", QUEUE_LABEL),
-        tuple(
-            RejectedPod(decode_stored_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())
-        ),
-    )

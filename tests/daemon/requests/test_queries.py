@@ -12,7 +12,8 @@ import pytest
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.control.client import ControlClient, ControlSocketError, RemoteError
 from pinfold.daemon.control.server import Caller, ControlServer
-from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot, encode_snapshot
+from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.snapshot_encoding import decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims

@@ -9,7 +9,8 @@ from random import Random
 
 import pytest
 
-from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot, encode_snapshot
+from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.snapshot_encoding import decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import CPU_PREFERENCES

@@ -17,7 +17,7 @@ from pinfold.commands.common.options import (
 from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, is_file_argument, list_pin_names, read_manifest_files
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
 from pinfold.errors import AgentError, BadInputError
-from pinfold.explain.snapshot import AdmissionSnapshot, decode_snapshot
+from pinfold.explain.snapshot import AdmissionSnapshot
 from pinfold.model.pod import Pod
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
@@ -186,6 +186,8 @@ def _explain_pod(client: ControlClient, name: str, namespace: str | None) -> Seq
 
 def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:
     """Return the agent's snapshot; None if only the agent can decide, because of a queue or a device."""
+    from pinfold.explain.snapshot_encoding import decode_snapshot
+
     try:
         answer = client.call("snapshot", {})
     except AgentNotRunningError as error:

@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from pinfold.checkpoints.direct_access import read_state
 from pinfold.config.load import LoadedConfig, load
 from pinfold.config.resolve.kubelet.settings import inherit_from_kubelet
 from pinfold.config.resolve.managers import manager_config, node_capacity, read_free_hugepages
@@ -63,7 +62,11 @@ def open_offline_node(
             from pinfold.daemon.pins.confined_units import avoid_local_units
 
             managers = avoid_local_units(managers, config)
-        state = EMPTY_STATE if state_path is None else read_state(state_path)
+        state = EMPTY_STATE
+        if state_path is not None:
+            from pinfold.checkpoints.direct_access import read_state
+
+            state = read_state(state_path)
         fitted = replace(state, grants=refit(managers, state.grants))
         # the manifest may be meant for a Kubernetes node
         capacity = replace(node_capacity(machine, config), has_kubelet=True)

@@ -75,7 +75,7 @@ class ControlQueries:
             with taking_turns(self._turns["status"]):
                 return self._build_status(view, isolation)
         if method == "snapshot":
-            from pinfold.explain.snapshot import encode_snapshot
+            from pinfold.explain.snapshot_encoding import encode_snapshot
 
             with taking_turns(self._turns["snapshot"]):
                 snapshot = encode_snapshot(self._take_snapshot(view))

@@ -57,7 +57,7 @@ class AgentProbe:
             return AgentError("no agent is responding", hint="start the agent, and run this command again")
         if isinstance(self.snapshot, AgentError):
             return self.snapshot
-        from pinfold.explain.snapshot import decode_snapshot
+        from pinfold.explain.snapshot_encoding import decode_snapshot
 
         try:
             return decode_snapshot(self.snapshot)

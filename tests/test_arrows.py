@@ -28,7 +28,13 @@ PURE_DIRECTORIES = {"rules", "formats", "display"}
 PURE_PATHS = (
     *("__init__.py", "errors.py", "model/", "policies/", "reconcile/", "support/parsing/"),
     *("topology/discovery.py", "topology/hardware.py", "topology/machine.py", "pods/desired.py", "pods/lint/"),
-    *("checkpoints/repair/", "explain/snapshot", "occupancy/annotations/", "occupancy/cluster/"),
+    *(
+        "checkpoints/repair/",
+        "explain/snapshot.py",
+        "explain/snapshot_encoding.py",
+        "occupancy/annotations/",
+        "occupancy/cluster/",
+    ),
     *("podresources/encoding.py", "podresources/values.py", "podresources/view.py"),
     *("parts/queues/accounting/", "parts/queues/host/", "parts/queues/simulator/", "parts/queues/values.py"),
     *("tools/support_bundle/redaction.py", "tools/migration/timing.py", "tools/replay/"),

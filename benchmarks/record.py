@@ -56,7 +56,7 @@ def document(runs: Mapping[str, Run]) -> str:
 
 def _lines(runs: Mapping[str, Run]) -> Iterator[str]:
     yield "# Figures\n"
-    yield "Written by `.venv/bin/python -m benchmarks --curves --record`, and explained in docs/performance.md.\n"
+    yield "Written by `.venv/bin/python -m benchmarks --curves --record`, and explained in docs/reference/performance.md.\n"
     yield "`(3.0x)` is the other's time divided by pinfold's.\n"
     yield "## Budgets\n"
     targets = [row for name in BENCHMARKS if name in runs for row in runs[name].rows if row.target is not None]

@@ -11,7 +11,7 @@ OLDEST_PYTHON = (3, 11)  # as requires-python in pyproject.toml
 if sys.version_info < OLDEST_PYTHON:
     sys.exit(
         f"pinfold needs Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]} or later, but {sys.executable} is "
-        f"{sys.version.split()[0]}; build on another machine, or see docs/guides/install.md"
+        f"{sys.version.split()[0]}; build on another machine, or see docs/guides/systemd.md"
     )
 
 # The tools describe this checkout, and `make deb` runs them without an installed pinfold.

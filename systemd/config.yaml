@@ -33,7 +33,7 @@ topologyManagerPolicy: best-effort
 # Read the keys above from a kubelet config instead. Keys that are set in this file take precedence.
 #kubeletConfig: /var/lib/kubelet/config.yaml
 
-# Pods of Kubernetes are pinned only if you add a source for them; see `pinfold docs kubelet`.
+# Pods of Kubernetes are pinned only if you add a source for them; see `pinfold docs kubernetes`.
 sources:
   manifests:
     path: /etc/pinfold/manifests

@@ -58,7 +58,7 @@ _MOST_PASSES = 8  # each migration of pages can let further pods be confined
 
 def read_guide_values() -> Mapping[str, Any]:
     """Return the values of the guide for two sockets, with the first core of each of this machine's sockets reserved."""
-    values = yaml.safe_load(fenced(ROOT / "docs/guides/two-sockets.md", "yaml")[0])["config"]
+    values = yaml.safe_load(fenced(ROOT / "docs/guides/memory.md", "yaml")[0])["config"]
     return {**values, "reservedSystemCPUs": "0,32,16,48"}
 
 

@@ -119,14 +119,14 @@ requiredPlugin:
 
 # Advertises each NUMA node's free CPUs to the kubelet, so that it chooses GPUs and NICs beside them. The kubelet needs pinfold's
 # topology policy and scope. Each node gets a second pod. In namespaces with the label pinfold/align-devices=true, pods with devices get the request.
-# Read `pinfold docs devices` before you enable or disable it.
+# Read `pinfold docs device-plugin` before you enable or disable it.
 devicePlugin:
   enabled: false
   # Extended resources that do not count as devices, because no device plugin provides them. `pinfold doctor` names them.
   ignoredResources: []
 
 # A second kube-scheduler that sends pods only to nodes that can pin them. Pods opt in with `schedulerName: pinfold`. It never
-# affects other pods. See `pinfold docs scheduling`.
+# affects other pods. See `pinfold docs scheduler`.
 scheduler:
   enabled: false
   replicas: 2

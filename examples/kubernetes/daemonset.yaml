@@ -50,7 +50,7 @@ spec:
         app.kubernetes.io/name: pinfold
       annotations:
         kubectl.kubernetes.io/default-container: pinfold
-        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs container-start`
+        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs guarantees`
         # A copy of the ConfigMap, so that a change starts a rollout. The agent starts from this copy, because the
         # kubelet may mount an older or a newer ConfigMap.
         pinfold.dev/config: "" # filled in by kustomization.yaml

@@ -11,15 +11,11 @@ from release.reference import DOCS, commands, configuration, grpc, http, limits,
 from release.reference.markdown import fill_regions
 
 PAGES = {
+    "reference/api.md": lambda: grpc.regions() | grpc.queue_regions() | http.regions() | schemas.regions(),
     "reference/commands.md": commands.regions,
-    "reference/configuration.md": configuration.regions,
-    "reference/grpc.md": grpc.regions,
-    "reference/http.md": http.regions,
+    "reference/configuration.md": lambda: configuration.regions() | configuration.queue_regions(),
     "reference/limits.md": limits.regions,
     "reference/metrics.md": metrics.regions,
-    "reference/schemas.md": schemas.regions,
-    "optional/queue-configuration.md": configuration.queue_regions,
-    "optional/queue-grpc.md": grpc.queue_regions,
 }
 
 

@@ -27,7 +27,7 @@ def regions() -> dict[str, str]:
 
 
 def queue_regions() -> dict[str, str]:
-    """Return the generated region of queue-configuration.md."""
+    """Return the generated region of configuration.md."""
     return {"queues": _section(list(rows(config_schema())), "queues")}
 
 

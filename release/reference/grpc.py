@@ -1,4 +1,4 @@
-"""grpc.md: the methods, messages and fields of the served gRPC APIs, with the comments from their .proto files."""
+"""api.md: the methods, messages and fields of the served gRPC APIs, with the comments from their .proto files."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def regions() -> dict[str, str]:
 
 
 def queue_regions() -> dict[str, str]:
-    """Return the generated region of queue-grpc.md."""
+    """Return the generated region of api.md."""
     return {"queues": _describe(_compile("queues_v1.proto"))}
 
 

@@ -1,4 +1,4 @@
-"""http.md: sample responses from the accountant's real request handlers."""
+"""api.md: sample responses from the accountant's real request handlers."""
 
 from __future__ import annotations
 

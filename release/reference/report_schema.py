@@ -178,7 +178,7 @@ def _pod() -> Schema:
         degraded=_field(_STRING, "Why the pod's allocation does not match its size or policy."),
         shortage=_field(
             _ref("Shortage"),
-            "Present while the pod has [less than it was granted](../concepts/reports.md#shortages), whatever `resize.state` is.",
+            "Present while the pod has [less than it was granted](../guides/occupancy.md#shortages), whatever `resize.state` is.",
         ),
         containers=_field(_list(_ref("Container")), "The pod's containers."),
     )

@@ -1,4 +1,4 @@
-"""schemas.md and its JSON files: the schemas of the configuration and the occupancy report, and sample documents."""
+"""api.md and its JSON files: the schemas of the configuration and the occupancy report, and sample documents."""
 
 from __future__ import annotations
 

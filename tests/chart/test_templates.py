@@ -152,7 +152,7 @@ def test_policies_precede_the_permissions_and_do_not_depend_on_the_features(rend
 
 
 def test_values_for_an_autoscaler_add_spreading_and_eviction_to_the_defaults_and_to_the_guide(rendered):
-    guide = yaml.safe_load(fenced(ROOT / "docs/guides/two-sockets.md", "yaml")[0])
+    guide = yaml.safe_load(fenced(ROOT / "docs/guides/memory.md", "yaml")[0])
     for values in {}, guide:
         before = config(rendered(values))
         after = config(rendered(values, f"--values={CHART}/values-autoscaler.yaml"))

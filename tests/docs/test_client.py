@@ -1,4 +1,4 @@
-"""Runs the Python example of docs/reference/grpc.md against a real agent."""
+"""Runs the Python example of docs/reference/api.md against a real agent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.harness.agents import PATIENCE_SECONDS, pod_text, running
 
 
 def test_python_example_prints_the_agents_pods(tmp_path: Path) -> None:
-    (program,) = fenced(ROOT / "docs/reference/grpc.md", "python")
+    (program,) = fenced(ROOT / "docs/reference/api.md", "python")
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

@@ -98,7 +98,6 @@ def test_links_lead_to_installed_files_or_become_paths(written: str, installed: 
     assert relink(written, "docs/guides/a.md", files) == installed
 
 
-def test_no_command_in_a_guide_or_concept_needs_the_fixtures() -> None:
-    pages = [*list_guides(), *(ROOT / "docs/concepts").glob("*.md")]
-    texts = {page.name: [*fenced(page), *marked(page)] for page in pages}
+def test_no_command_in_a_guide_needs_the_fixtures() -> None:
+    texts = {page.name: [*fenced(page), *marked(page)] for page in list_guides()}
     assert [name for name, each in texts.items() if any("fixtures/" in text for text in each)] == []

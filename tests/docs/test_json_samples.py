@@ -17,7 +17,7 @@ from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.occupancy.cluster.agents import Worker, agent_pod, small
 
-PAGE = (ROOT / "docs/reference/json.md").read_text()
+PAGE = (ROOT / "docs/reference/commands.md").read_text()
 SAMPLES = {command: json.loads(text) for command, text in re.findall(r"# (.+)\n\n```json\n([^`]+)", PAGE)}
 
 

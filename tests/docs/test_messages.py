@@ -37,7 +37,7 @@ def source_text() -> str:
     return "\n".join(text for path in modules for text in literals(path))
 
 
-@pytest.mark.parametrize("page", ["reference/messages.md", "optional/queues.md"])
+@pytest.mark.parametrize("page", ["guides/troubleshooting.md", "optional/queues.md"])
 @pytest.mark.long
 def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str) -> None:
     found = list(fragments(page))
@@ -46,7 +46,7 @@ def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str
 
 
 def test_every_rule_of_a_repair_can_be_looked_up() -> None:
-    assert set(RepairRule) - set(fragments("reference/messages.md")) == set()
+    assert set(RepairRule) - set(fragments("guides/troubleshooting.md")) == set()
 
 
 def test_paths_named_in_the_internals_page_exist() -> None:

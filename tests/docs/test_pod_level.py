@@ -14,7 +14,7 @@ from pinfold.commands.run.directory import copy_sample_machine
 from tests.docs.pages import ROOT, fenced
 from tests.harness.agents import TWO_SOCKETS, running
 
-PAGE, EXAMPLES = ROOT / "docs/concepts/pod-level.md", ROOT / "examples/pod-level"
+PAGE, EXAMPLES = ROOT / "docs/guides/pod-level.md", ROOT / "examples/pod-level"
 # The CPUs of each container of the example, by scope.
 SCOPES = {
     "pod": {"metrics": "3,19", "server": "1-2,17-18", "backup": "3,19", "decoder": "4-5,20-21", "encoder": "4-5,20-21"},

@@ -20,8 +20,8 @@ REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter
 @pytest.fixture(autouse=True)
 def _without_protoc(monkeypatch):
     """The default suite does not install protoc. `make lint` checks the pages that need it."""
-    monkeypatch.delitem(PAGES, "reference/grpc.md")
-    monkeypatch.delitem(PAGES, "optional/queue-grpc.md")
+    monkeypatch.delitem(PAGES, "reference/api.md")
+    monkeypatch.delitem(PAGES, "reference/api.md")
 
 
 def test_committed_reference_is_up_to_date(capsys):
@@ -68,7 +68,7 @@ def test_keys_that_repeat_an_earlier_object_share_a_row_unless_a_cell_differs():
 
 
 def test_docs_command_reference_is_converted_to_a_markdown_link():
-    assert link_pages("See `pinfold docs state`.") == "See [state.md](../concepts/state.md)."
+    assert link_pages("See `pinfold docs state`.") == "See [state.md](../guides/state.md)."
     with pytest.raises(ValueError, match="no such page"):
         link_pages("See `pinfold docs nothing`.")
 
@@ -120,7 +120,7 @@ def test_documented_environment_variables_occur_in_the_source():
 
 @pytest.mark.parametrize("module", [node_v1_pb2, podresources_v1_pb2, queues_v1_pb2], ids=lambda each: each.__name__)
 def test_grpc_reference_describes_every_method_and_field(module):
-    page = (REFERENCE / "grpc.md").read_text() + (DOCS / "optional/queue-grpc.md").read_text()
+    page = (REFERENCE / "api.md").read_text() + (DOCS / "reference/api.md").read_text()
     for service in module.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
             assert re.search(rf"^\| `{service.full_name}/{method.name}` \|.*\. \|$", page, re.MULTILINE), method.name

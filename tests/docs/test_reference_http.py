@@ -1,4 +1,4 @@
-"""Compares the endpoint tables of docs/reference/http.md with the routes of real servers, in both directions."""
+"""Compares the endpoint tables of docs/reference/api.md with the routes of real servers, in both directions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.harness.certificates import make_ca, make_pair
 from tests.harness.ports import reserve_port
 from tests.parts.queues.accountant.clusters import trusting
 
-PAGE = ROOT / "docs/reference/http.md"
+PAGE = ROOT / "docs/reference/api.md"
 HEALTH = {"/livez", "/healthz", "/readyz"}
 
 

@@ -29,7 +29,7 @@ HEADINGS = {
     "migration.md": ("1. Enable migration", "2. Turn off the kubelet's policies", "Roll a node back"),
     "monitoring.md": ("With the Prometheus Operator",),
     "queues.md": ("4. Install the accountant", "Install the accountant without Helm"),
-    "scheduling.md": ("1. Enable the scheduler", "2. Opt in"),
+    "scheduler.md": ("1. Enable the scheduler", "2. Opt in"),
     "upgrade.md": ("Move from the manifests to Helm", "Remove the Helm release", "Remove the manifests"),
 }
 SECTIONS = select(HEADINGS)

@@ -154,7 +154,7 @@ class TestWithoutThePlugin:
         driver.create(Arrival("second", 4, {VF: 1}, []))
         assert driver.outcome("second") == "unplaced"
         assert named in numa.agent_pods()["second"]["unplaced"]
-        (check,) = bash_blocks("devices.md", "2. Check the node")
+        (check,) = bash_blocks("device-plugin.md", "2. Check the node")
         guide.run([check.replace("daemonset/pinfold", DAEMONSET).strip() + " || true"])  # the machine is simulated
         assert f"NUMA-local devices: 8 {GPU}, 16 {VF}" in guide.output("doctor")
         assert "devicePlugin.enabled" in guide.output("doctor")
@@ -174,7 +174,7 @@ class TestWithThePlugin:
     @staticmethod
     def _agent(numa, guide):
         numa.install(topologyManagerPolicy=POLICY)
-        (enable,) = bash_blocks("devices.md", "1. Set up a GPU pool")
+        (enable,) = bash_blocks("device-plugin.md", "1. Set up a GPU pool")
         guide.run([enable.replace("NAMESPACE", "default")])
         with with_plugin(numa):
             yield
@@ -228,7 +228,7 @@ class TestWithThePlugin:
         manifest["spec"]["initContainers"] = [container("setup", two, "true")]
         cluster.start(manifest)
         cpus, pid = numa.agent_pods()["router"]["containers"][-1]["cpus"], cluster.pid("router")
-        guide.run(bash_blocks("devices.md", "Remaining pods"))
+        guide.run(bash_blocks("device-plugin.md", "Remaining pods"))
         assert " router " in guide.output("TOKENS")
 
         def assert_survives_a_kubelet_restart():

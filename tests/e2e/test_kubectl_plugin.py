@@ -214,7 +214,7 @@ def test_wait_takes_several_pods_and_follows_resizes(cluster):
 @pytest.mark.exhaustive("kubectl-plugin")
 def test_documented_rbac_role_grants_access_to_the_plugin(cluster):
     assert "you need permission to list nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
-    cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/reference/kubectl.md", "yaml"))
+    cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/reference/commands.md", "yaml"))
     cluster.kubectl("create", "clusterrolebinding", "viewer", "--clusterrole=pinfold-view", "--user=viewer")
     try:
         wait_until(

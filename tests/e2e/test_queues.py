@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.real, pytest.mark.exhaustive("queues"), pytest.mark.ti
 
 REPLICAS = (*SYSTEM, "--selector=app.kubernetes.io/name=pinfold-queues")
 RACE_LIMIT = 100
-SECURITY = REPOSITORY / "docs/concepts/security.md"
+SECURITY = REPOSITORY / "docs/guides/security.md"
 OWNER, POD_GROUPER = "--as=owner", "--as=system:serviceaccount:anywhere:pod-grouper"
 KEPT = "needs the permission to update PodGroups"
 

@@ -1,4 +1,4 @@
-"""Guest steps for `test_services.py`: docs/guides/standalone.md with Redis, Podman and Docker, then a reboot without an agent."""
+"""Guest steps for `test_services.py`: docs/guides/systemd.md with Redis, Podman and Docker, then a reboot without an agent."""
 
 from __future__ import annotations
 

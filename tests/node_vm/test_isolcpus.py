@@ -34,7 +34,7 @@ def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPa
     files = list(repack(package, directory))
     guides = select(
         {
-            "install.md": ("2. Install the package",),
+            "systemd.md": ("2. Install the package",),
             "upgrade.md": ("Upgrade the Debian package", "Remove the Debian package"),
         }
     )

@@ -1,4 +1,4 @@
-"""Runs docs/guides/standalone.md with real systemd, Redis, Podman and Docker, and checks the result in the kernel."""
+"""Runs docs/guides/systemd.md with real systemd, Redis, Podman and Docker, and checks the result in the kernel."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ import pytest
 from pinfold.model.cpuset import CPUSet, union
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.cache import REPOSITORY
-from tests.systemd.document import sections
+from tests.systemd.document import sections, select
+from tests.systemd.guide_sections import VM_HEADINGS
 
 pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:services"), pytest.mark.timeout(3600)]
 
-GUIDE = REPOSITORY / "docs/guides/standalone.md"
+GUIDE = REPOSITORY / "docs/guides/systemd.md"
 CPUS = "Cpus_allowed_list"
 NO_APPARMOR = "apparmor=0"  # Docker would need apparmor_parser, which the image lacks
 
@@ -28,7 +29,7 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
         pinfold_job,
         directory,
         boots=(NO_APPARMOR, f"{NO_APPARMOR} maxcpus=7"),
-        guides=sections(GUIDE),
+        guides=select(VM_HEADINGS),
     )
 
 
@@ -38,7 +39,7 @@ def missing_words(shown: str, printed: str) -> list[str]:
     return [word for word in shown.split() if not re.fullmatch(r"\d+s|unknown", word) and word not in remaining]
 
 
-@pytest.mark.parametrize("heading", sections(GUIDE))
+@pytest.mark.parametrize("heading", select(VM_HEADINGS))
 def test_commands_print_what_the_guide_shows(everything: Seen, heading: str) -> None:
     steps = {
         "1. Pin a service": "pin_service",

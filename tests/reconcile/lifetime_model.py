@@ -423,7 +423,7 @@ class Life(Model):
         grants, pod = self.state.grants, self.state.pods[uid].pod
         counts = {container.name: whole_cpus(container.resources) for container in pod.containers}
         counts |= {name: unit.wanted_cpus for name, unit in self.containers(uid).items()}
-        # An ordinary CPU cannot be reused as an isolated one, so each kind has its own peak (docs/concepts/isolcpus.md).
+        # An ordinary CPU cannot be reused as an isolated one, so each kind has its own peak (docs/guides/cpus.md).
         cpusets = {
             name: cpus for name, cpus in grants.cpu.entries.get(uid, {}).items() if cpus & self.config.isolated_cpus
         }

@@ -23,7 +23,7 @@ from release.bundle import PLATFORMS, download, requirements
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 BUILD_SECONDS = 900.0  # on a busy machine with a slow mirror
-# The default has systemd 252 and Python 3.11, the oldest that docs/guides/install.md promises.
+# The default has systemd 252 and Python 3.11, the oldest that docs/guides/systemd.md promises.
 SUITE = os.environ.get("PINFOLD_TEST_SUITE", "bookworm")
 PYTHON = {"bookworm": "3.11", "trixie": "3.13"}[SUITE]
 PACKAGES = ("systemd", "systemd-sysv", "python3", "python3-venv", "curl")

@@ -29,7 +29,7 @@ def package(clone: Path) -> Path:
     """The package that the installation guide builds. The build must change nothing outside dist/."""
     if shutil.which("dh") is None:
         pytest.skip("needs dh: apt-get install debhelper")
-    (commands,) = bash_blocks("install.md", "1. Build the package")
+    (commands,) = bash_blocks("systemd.md", "1. Build the package")
     before = set(clone.rglob("*"))
     run_in_clone(commands, clone)
     (built,) = clone.glob("dist/pinfold_*.deb")

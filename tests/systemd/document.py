@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 GUIDES = Path(__file__).resolve().parents[2] / "docs/guides"
-# The guides among the pages of docs/optional.
-OPTIONAL_GUIDES = ("devices.md", "host-isolation.md", "queues.md", "scheduling.md", "teams.md")
+OPTIONAL_GUIDES = GUIDES.with_name("optional")
 _HEADING_OR_BLOCK = re.compile(r"^##+ ([^\n]+)$|^```(\w*)\n(.*?)\n```$", re.MULTILINE | re.DOTALL)
 
 
@@ -33,15 +32,14 @@ class Block:
 
 
 def guide_path(page: str) -> Path:
-    """Return the path of the guide with this file name. The chart's reference has the other ways to install it."""
-    if page == "helm.md":
-        return GUIDES.with_name("reference") / page
-    return GUIDES.with_name("optional") / page if page in OPTIONAL_GUIDES else GUIDES / page
+    """Return the path of the manual's page with this file name."""
+    (path,) = GUIDES.parent.glob(f"*/{page}")
+    return path
 
 
 def list_guides() -> list[Path]:
     """Return the paths of all guides, sorted by file name."""
-    return sorted([*GUIDES.glob("*.md"), *map(guide_path, OPTIONAL_GUIDES)], key=lambda path: path.name)
+    return sorted([*GUIDES.glob("*.md"), *OPTIONAL_GUIDES.glob("*.md")], key=lambda path: path.name)
 
 
 def blocks(path: Path) -> list[Block]:

@@ -29,7 +29,7 @@ pytestmark = [
     pytest.mark.timeout(1500),
 ]  # the first run on a machine makes a root file system
 
-BUILD_BUNDLE, INSTALL_BUNDLE = bash_blocks("install.md", "Install the offline bundle")
+BUILD_BUNDLE, INSTALL_BUNDLE = bash_blocks("systemd.md", "Install the offline bundle")
 UNINSTALL = bash_blocks("upgrade.md", "Remove the systemd service")[0]
 INSTALLED = f"""
 cd /tmp && cp /bundle/pinfold-*-offline-* .

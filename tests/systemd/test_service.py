@@ -1,4 +1,4 @@
-"""Tests the unit under a real systemd 252 in a container, installed as docs/guides/install.md describes.
+"""Tests the unit under a real systemd 252 in a container, installed as docs/guides/systemd.md describes.
 
 The package first takes over an installation of 0.2.0, and is removed. The other tests use the reinstalled package.
 

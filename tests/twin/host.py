@@ -8,10 +8,10 @@ from tests.twin.compare import ABSENT, Allowed, Difference
 
 # The page of the manual that states each effect, and its words. test_compare.py checks them.
 EFFECTS = {
-    "controllers": ("guides/install.md", "enables the cgroup controllers `cpuset`, `cpu` and `io` for every service"),
-    "isolcpus": ("concepts/isolcpus.md", "a service without an affinity that starts afterwards may use the CPUs"),
+    "controllers": ("guides/systemd.md", "enables the cgroup controllers `cpuset`, `cpu` and `io` for every service"),
+    "isolcpus": ("guides/cpus.md", "a service without an affinity that starts afterwards may use the CPUs"),
     "pin": (
-        "reference/pins.md",
+        "guides/systemd.md",
         "The service runs in its own slice from its next start.",
     ),
     "host-isolation": ("optional/host-isolation.md", "its original value, minus the exclusive CPUs and the CPUs in"),

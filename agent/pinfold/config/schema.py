@@ -239,7 +239,7 @@ class QueuesSection(Section):
     queueLabel: str = "kai.scheduler/queue"
     """The label that names a pod's queue."""
     profile: Literal["0.18", "0.19", "main"] = "0.18"
-    """The KAI-Scheduler version whose fair-share and reclaim rules apply. See `pinfold docs queue-rules`."""
+    """The KAI-Scheduler version whose fair-share and reclaim rules apply. See `pinfold docs queues`."""
     kValue: float = 1.0
     """The weight of past usage in fair shares. It takes effect only if a file in `queues.objects` contains past usage."""
     relcaimerSaturationMultiplier: float = 1.0
@@ -399,7 +399,7 @@ class UpstreamSection(Section):
 class DevicePluginSection(Section):
     """A device plugin that shows the free exclusive CPUs of each NUMA node through `pinfold.dev/exclusive-cpus`.
 
-    The kubelet then chooses a pod's devices beside free CPUs. See `pinfold docs devices`.
+    The kubelet then chooses a pod's devices beside free CPUs. See `pinfold docs device-plugin`.
     """
 
     directory: PathText = "/var/lib/kubelet/device-plugins"
@@ -518,7 +518,7 @@ class NodeSection(Section):
     name: str = ""
     """The name of the Node object. Empty means the environment variable `NODE_NAME`, or else the host name."""
     kubeletRoot: str = "/var/lib/kubelet"
-    """The kubelet's `--root-dir`. If unset, it is discovered. See `pinfold docs distributions`."""
+    """The kubelet's `--root-dir`. If unset, it is discovered. See `pinfold docs compatibility`."""
     minSharedCPUs: Annotated[int, Field(ge=0)] | None = None
     """The number of CPUs that exclusive allocations must leave in the shared pool. If unset, it is 0 when the shared pool
     contains a reserved CPU, and 1 otherwise."""
@@ -532,7 +532,7 @@ class NodeSection(Section):
     isolatedCPUs: Literal["ignore", "exclusive"] = "ignore"
     """How to treat the CPUs of the `isolcpus=` boot option. `ignore` treats them like other CPUs, as the kubelet does.
     `exclusive` keeps them out of the shared pool and never mixes them with ordinary CPUs in a container. See
-    `pinfold docs isolcpus`."""
+    `pinfold docs cpus`."""
 
 
 class ManifestsSource(Section):
@@ -602,7 +602,7 @@ class PodsSourceSection(Section):
 
 
 class SourcesSection(Section):
-    """The sources from which pods are read. See `pinfold docs kubelet`."""
+    """The sources from which pods are read. See `pinfold docs kubernetes`."""
 
     manifests: ManifestsSource | None = ManifestsSource()
     """A directory of static pod manifests. `null` disables it."""
@@ -620,7 +620,7 @@ class EvictionSection(Section):
     """Eviction of unplaced pods (pods that run without the exclusive CPUs or memory that they requested).
 
     Pods are evicted through the API server of `sources.apiserver`. Only kubelet-managed pods can be evicted. See
-    `pinfold docs kubelet`.
+    `pinfold docs kubernetes`.
     """
 
     afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
@@ -630,13 +630,13 @@ class EvictionSection(Section):
     resizes: bool | Literal["always"] = False
     """Whether to also evict a pod whose increase waits, or that is split across NUMA nodes. A running pod is then evicted with
     `true` only if this node can pin its replacement now, and with `always` if it could when empty.
-    See `pinfold docs kubelet`."""
+    See `pinfold docs kubernetes`."""
 
 
 class NRISection(Section):
     """The NRI plugin, which delays the start of each Kubernetes container until its cpuset is applied.
 
-    See `pinfold docs container-start`.
+    See `pinfold docs guarantees`.
     """
 
     socket: PathText = "/var/run/nri/nri.sock"
@@ -683,7 +683,7 @@ _BACKENDS = {
 
 
 class EnforcementSection(Section):
-    """How cpusets and CPU quotas are applied to cgroups. See `pinfold docs enforcement`."""
+    """How cpusets and CPU quotas are applied to cgroups. See `pinfold docs guarantees`."""
 
     backend: Literal["none", "cgroup", "cri"] = "cgroup"
     """`cgroup` writes cgroups directly or through systemd. `cri` updates containers through the container runtime. `none`
@@ -697,7 +697,7 @@ class EnforcementSection(Section):
     running containers sooner, to update sandboxed containers, and to replace stored cpusets."""
     sandboxedHandlers: list[str] = ["kata*"]
     """The runtime handlers whose containers run in a sandbox, as shell patterns. Such containers get their CPUs in their
-    spec. `""` matches pods without a RuntimeClass. See `pinfold docs runtimes`."""
+    spec. `""` matches pods without a RuntimeClass. See `pinfold docs compatibility`."""
     containersOnly: bool = False
     """With the `cri` backend, do not write pod and QoS cgroups, so that the cgroup file system can be read-only.
     Containers then start on all CPUs."""
@@ -834,7 +834,7 @@ class AccountantReportsSection(ServerSource):
 
 
 class ReportsSection(Section):
-    """The destinations of occupancy reports. See `pinfold docs reports`."""
+    """The destinations of occupancy reports. See `pinfold docs occupancy`."""
 
     queueLabel: str = "kai.scheduler/queue"
     """The label that names a pod's queue."""
@@ -895,7 +895,7 @@ class Config(Section):
     `PodLevelResourceManagers` is enabled unless `kubeletConfig` is set."""
     cpuCFSQuota: bool = True
     """Enforce CPU limits with CFS quotas. If unset, the kubelet's value is used when it is known. See
-    `pinfold docs distributions`."""
+    `pinfold docs compatibility`."""
     node: NodeSection = NodeSection()
     sources: SourcesSection = SourcesSection()
     enforcement: EnforcementSection = EnforcementSection()

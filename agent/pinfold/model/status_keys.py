@@ -1,6 +1,6 @@
 """The keys of the node's status, as `pinfold status -o json` prints it. status/formats/status_json.py builds it.
 
-Each key's annotation has its description, from which docs/reference/schemas.md is generated.
+Each key's annotation has its description, from which docs/reference/api.md is generated.
 """
 
 # Without `from __future__ import annotations`, which would hide NotRequired from TypedDict.
@@ -153,7 +153,7 @@ class IdleCPUsField(TypedDict, total=False):
 class PreferenceFields(TypedDict, total=False):
     """The fields of a pod with CPU preferences."""
 
-    cpuPreferences: Annotated[str, "The [CPU preferences](../guides/preferences.md) that it was granted."]
+    cpuPreferences: Annotated[str, "The [CPU preferences](../guides/cpus.md) that it was granted."]
     unmetPreferences: Annotated[str, "Which preferences are not met, and why."]
 
 
@@ -206,15 +206,15 @@ class OptionalPodFields(TypedDict, total=False):
     """The fields that a pod has only if they apply."""
 
     waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
-    claimedDevices: Annotated[list[ClaimedDeviceEntry], "The devices of its [claims](claims.md)."]
-    unit: Annotated[str, "The service of a [pin](pins.md)."]
+    claimedDevices: Annotated[list[ClaimedDeviceEntry], "The devices of its [claims](../guides/gpus.md)."]
+    unit: Annotated[str, "The service of a [pin](../guides/systemd.md)."]
     workloadState: Annotated[str, "`running`, `stopped` or `failed`, for a pin whose cgroups can be read."]
     memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
     splitInMemoryGroup: Annotated[
-        str, "How its [CPUs are split](../concepts/pinned-memory.md#cpus-that-are-split-in-a-memory-group)."
+        str, "How its [CPUs are split](../guides/memory.md#cpus-that-are-split-in-a-memory-group)."
     ]
     loweredQuotas: Annotated[
-        str, "The lowered quotas of a pod that [shares its CPU limit](../concepts/pod-level.md#cfs-quota)."
+        str, "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md#cfs-quota)."
     ]
     readings: Annotated[dict[str, InterferenceEntry], INTERNAL]  # see `attach_measurements_to_pods`
 
@@ -278,7 +278,7 @@ class EvictionEntry(TypedDict):
     graceSeconds: Annotated[int, "The victim's grace period."]
     signalledSeconds: Annotated[float, "When the victim was told to stop, or 0."]
     service: Annotated[str, "The victim's systemd service, or empty."]
-    units: Annotated[list[SavedUnitEntry], "The [units to start](../optional/evicted-services.md) at its return."]
+    units: Annotated[list[SavedUnitEntry], "The [units to start](../optional/teams.md) at its return."]
     idleUnits: Annotated[list[str], "The units that stay inactive then."]
     clients: Annotated[list[str], "The services that are started then if they have failed."]
     phase: Annotated[str, "`stopping`, `waiting` or `finished`."]
@@ -342,7 +342,7 @@ class Status(ProblemFields):
     enforcement: Annotated[
         dict[str, int],
         "The number of running containers, by whether "
-        "[the kernel enforces their allocation](../concepts/enforcement.md#verification).",
+        "[the kernel enforces their allocation](../guides/guarantees.md#verification).",
     ]
     policy: Annotated[PolicyEntry, "The policies in effect."]
     cpus: Annotated[CPUPools, "The node's CPUs."]
@@ -352,10 +352,10 @@ class Status(ProblemFields):
     refused: Annotated[list[RejectedPodEntry], "The rejected pods."]
     interference: Annotated[
         list[InterferenceEntry],
-        "The [interference](../concepts/interference.md) on each container or pod with exclusive CPUs.",
+        "The [interference](../guides/troubleshooting.md) on each container or pod with exclusive CPUs.",
     ]
     evictions: NotRequired[
-        Annotated[list[EvictionEntry], "The pods that [were evicted](../optional/host-queues.md), oldest first."]
+        Annotated[list[EvictionEntry], "The pods that [were evicted](../optional/teams.md), oldest first."]
     ]
     drift: NotRequired[Annotated[list[str], INTERNAL]]  # for the status page and the node service
     hostIsolation: NotRequired[

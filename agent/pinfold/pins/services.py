@@ -87,7 +87,7 @@ def _hint_for_scope(scope: str) -> str:
         return (
             "for a libvirt guest, run `pinfold pin --container NAME`, add "
             "<resource><partition>/pinfold/pin.NAME</partition></resource> with `virsh edit`, "
-            "then shut down and start the guest; see `pinfold docs standalone`"
+            "then shut down and start the guest; see `pinfold docs systemd`"
         )
     return (
         "run `pinfold pin --container NAME`, and start the workload again in the slice that it prints: "

@@ -1,6 +1,6 @@
 """The message types of the node service, such as `StatusRequest`, and of the PodResources API, such as `PodResources`.
 
-Both define `NUMANode`; the name here is that of the node service. `pinfold docs grpc` describes the fields.
+Both define `NUMANode`; the name here is that of the node service. `pinfold docs api` describes the fields.
 `python -m pinfold.proto.generate` generates the modules in this directory from the .proto files.
 """
 

@@ -1047,7 +1047,7 @@ class GetOccupancyResponse(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     REPORT_JSON_FIELD_NUMBER: _builtins.int
     report_json: _builtins.str
-    """The full occupancy report as JSON. See `pinfold docs schemas`."""
+    """The full occupancy report as JSON. See `pinfold docs api`."""
     @_builtins.property
     def position(self) -> Global___Position:
         """The version of the report."""
@@ -1128,7 +1128,7 @@ class OccupancyEvent(_message.Message):
     kind: Global___OccupancyEvent.Kind.ValueType
     """The type of the event."""
     report_json: _builtins.str
-    """The full or delta report as JSON. See `pinfold docs schemas`."""
+    """The full or delta report as JSON. See `pinfold docs api`."""
     @_builtins.property
     def position(self) -> Global___Position:
         """The version of the report."""

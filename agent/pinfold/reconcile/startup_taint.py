@@ -21,6 +21,6 @@ def why_taint_stays(*, is_ready: bool, is_paused: bool, is_released: bool, await
     if awaits_nri:
         return Problem(
             "NRI is not connected",
-            remedy="enable it in the runtime; `pinfold docs distributions` shows how to run without it",
+            remedy="enable it in the runtime; `pinfold docs compatibility` shows how to run without it",
         )
     return None

@@ -25,7 +25,7 @@ class ForeignStateError(ConfigError):
 
     hint = (
         "if the chart manages this node, run `systemctl disable --now pinfold`; otherwise configure a pod source "
-        "(see `pinfold docs kubelet`), or run `pinfold release --apply` to give up these pods"
+        "(see `pinfold docs kubernetes`), or run `pinfold release --apply` to give up these pods"
     )
 
 

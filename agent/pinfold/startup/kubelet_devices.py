@@ -22,7 +22,7 @@ from pinfold.topology.machine import Machine
 
 NOT_READ = "podResources.upstream is null, so the kubelet's devices are not read"
 _COST = "up to half of the pods that the static CPU policy aligns with their devices are not aligned"
-_GUIDE = "see `pinfold docs devices`"
+_GUIDE = "see `pinfold docs device-plugin`"
 
 
 class DeviceAlignmentError(AgentError):

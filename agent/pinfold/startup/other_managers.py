@@ -94,7 +94,7 @@ def find_misdirected_exporters(proc: Path, agent_socket: str) -> Iterator[Confli
                     int(process.name),
                     f"reads {socket}, which lacks pinfold's allocations, and overwrites the pods' placement annotations, "
                     "so KAI-Scheduler counts exclusive CPUs as free",
-                    "set numaPlacementExporter.enabled=false in KAI-Scheduler's chart; see `pinfold docs scheduling`",
+                    "set numaPlacementExporter.enabled=false in KAI-Scheduler's chart; see `pinfold docs scheduler`",
                 )
 
 

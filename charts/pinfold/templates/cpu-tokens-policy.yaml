@@ -1,4 +1,4 @@
-{{- /* Adds the request for the device plugin's resource to pods with devices; see `pinfold docs devices`. */}}
+{{- /* Adds the request for the device plugin's resource to pods with devices; see `pinfold docs device-plugin`. */}}
 {{- $version := include "pinfold.mutatingPolicyVersion" . }}
 {{- if and .Values.devicePlugin.enabled $version }}
 apiVersion: {{ $version }}

@@ -44,7 +44,7 @@ spec:
         {{- with $root.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
         kubectl.kubernetes.io/default-container: pinfold
-        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs container-start`
+        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs guarantees`
         # A copy of the ConfigMap, so that a change starts a rollout. The agent starts from this copy, because the
         # kubelet may mount an older or a newer ConfigMap.
         pinfold.dev/config: {{ toYaml $pool.config | printf "%s\n" | quote }}

@@ -1,4 +1,4 @@
-{{- /* The process that the kubelet depends on for CPU tokens. It outlives the agent's crashes and rollouts; see `pinfold docs devices`. */}}
+{{- /* The process that the kubelet depends on for CPU tokens. It outlives the agent's crashes and rollouts; see `pinfold docs device-plugin`. */}}
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
 {{- if kindIs "map" $pool.config.devicePlugin }}
 {{- $context := deepCopy ($.Values.securityContext | default dict) }}

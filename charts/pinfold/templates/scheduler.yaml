@@ -6,7 +6,7 @@
     {{- fail (printf "scheduler.enabled needs the agents' reports: set %sconfig.reports.kubernetes.status and nodeResourceTopology to true" (ternary "" (printf "pools.%s." .name) (eq .name ""))) }}
   {{- end }}
 {{- end -}}
-# A second, stock kube-scheduler with pinfold's extender as its sidecar; see `pinfold docs scheduling`.
+# A second, stock kube-scheduler with pinfold's extender as its sidecar; see `pinfold docs scheduler`.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: pinfold-scheduler, namespace: {{ $ns }}}

@@ -527,7 +527,7 @@ def test_plan_says_what_pods_with_devices_would_lose(tmp_path, capsys, flags, de
         nullcontext() if devices is None else serving(Kubelet(devices=devices), kubelet / "pod-resources/kubelet.sock")
     ):
         code, out, _ = run(capsys, "import", "--plan", *options, *settings)
-    assert (code, "pinfold docs devices" in out or "remove that key" in out) == (0, bool(warning))
+    assert (code, "pinfold docs device-plugin" in out or "remove that key" in out) == (0, bool(warning))
     assert warning in out
 
 

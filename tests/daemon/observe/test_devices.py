@@ -225,7 +225,7 @@ def test_only_pods_that_may_have_devices_cause_a_request_to_the_kubelet(tmp_path
 
 @pytest.mark.long(light=True)
 def test_the_example_with_eight_gpus_prints_what_the_manual_shows(tmp_path: Path) -> None:
-    (manifest,), (shown,) = (fenced(ROOT / "docs/concepts/gpus.md", kind) for kind in ("yaml", "text"))
+    (manifest,), (shown,) = (fenced(ROOT / "docs/guides/gpus.md", kind) for kind in ("yaml", "text"))
     limits = yaml.safe_load(manifest)["resources"]["limits"]
     gpus = [device("nvidia.com/gpu", f"gpu-{index}", numa=index // 4) for index in range(8)]
     pod = listed("server", 1, "12")

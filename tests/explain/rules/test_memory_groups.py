@@ -95,7 +95,7 @@ def with_group(numa=2, large=None, **config):
 def test_status_names_the_group_as_the_manual_shows_and_marks_nothing():
     host = with_group().add(DB)
     status = host.status()
-    (shown,) = (block.strip() for block in fenced(ROOT / "docs/concepts/pinned-memory.md", "text") if LABEL in block)
+    (shown,) = (block.strip() for block in fenced(ROOT / "docs/guides/memory.md", "text") if LABEL in block)
     assert host.count_cpus() == [22, 6]
     assert shown in format_node_status(status)
     assert not any(pod[mark] for pod in status["pods"] for mark in ("misaligned", "degraded", "unplaced"))

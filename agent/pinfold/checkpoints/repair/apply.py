@@ -4,7 +4,7 @@
 others wait for an administrator (`pinfold checkpoint repair --apply`); until then, the affected pods keep their
 allocations and are marked degraded. When CPUs or memory are replaced, the recorded initial allocation is updated too.
 `pinfold.checkpoints.repair.replacement` needs no administrator after a reboot.
-docs/reference/messages.md describes each rule. `pinfold.reconcile.adoption` handles containers that are not in the state.
+docs/guides/troubleshooting.md describes each rule. `pinfold.reconcile.adoption` handles containers that are not in the state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The data types of a repair: rules, steps and the plan. docs/reference/messages.md describes each rule."""
+"""The data types of a repair: rules, steps and the plan. docs/guides/troubleshooting.md describes each rule."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ from pinfold.parts.device_plugin.directory import DEFAULT_DIRECTORY
 def command(**options: Any) -> int:
     """Advertise the agent's CPU tokens to the kubelet, also while the agent is down.
 
-    The chart and pinfold-device-plugin.service run this command. See `pinfold docs devices`.
+    The chart and pinfold-device-plugin.service run this command. See `pinfold docs device-plugin`.
 
     \b
     Example:

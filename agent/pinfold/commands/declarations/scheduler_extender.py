@@ -27,7 +27,7 @@ def command(**options: Any) -> int:
     """Let kube-scheduler choose only nodes that can pin a pod.
 
     The extender serves filter, prioritize, preempt and bind. It runs the agent's admission on the reports that agents publish.
-    It reads the cluster with $KUBECONFIG, or with the service account of its pod. See `pinfold docs scheduling`.
+    It reads the cluster with $KUBECONFIG, or with the service account of its pod. See `pinfold docs scheduler`.
 
     \b
     Examples:

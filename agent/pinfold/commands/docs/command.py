@@ -23,7 +23,6 @@ _SECTIONS = {
     "start": "Start here",
     "": "Overview",
     "guides": "Guides",
-    "concepts": "Concepts",
     "reference": "Reference",
     "monitoring": "Monitoring",
     ATTACHMENT_SECTION: "Files",

@@ -44,7 +44,7 @@ def describe_memory(
         yield f"{start}, allocated on {format_numa_nodes(allocated.mask)}, but not pinned yet"
         known.difference_update(select_problems(after, ProblemKind.MEMORY, f"default/{pod['name']}"))
     elif limit is not None and after["policy"]["memoryManagerPolicy"] != "Static":
-        yield f"{start}, not pinned: memoryManagerPolicy is None; see `pinfold docs standalone`"
+        yield f"{start}, not pinned: memoryManagerPolicy is None; see `pinfold docs systemd`"
     elif reason := get_note(pod, "memoryNotPinned"):
         yield f"{start}, not pinned: {reason}"
     else:

@@ -1,7 +1,7 @@
 """The kubelet's default paths and systemd units in each Kubernetes distribution.
 
 The `source` field of each distribution names the upstream code that its values were checked against. See also
-docs/reference/distributions.md.
+docs/reference/compatibility.md.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ _CRI_O = ("/run/crio/crio.sock", "/var/run/crio/crio.sock")
 POD_RESOURCES_SOCKET = "pod-resources/kubelet.sock"  # in the kubelet's root directory
 SETTINGS_HINT = (
     "grant `get` on nodes/configz to the credentials in sources.kubelet, or set kubeletConfig to the kubelet's config file "
-    "and node.kubeletRoot to its --root-dir; see `pinfold docs distributions`"
+    "and node.kubeletRoot to its --root-dir; see `pinfold docs compatibility`"
 )
 
 

@@ -42,7 +42,7 @@ _OWNER_SECONDS = (60.0, 3600.0)
 _MANUAL_EDIT_PREFIX = "kubectl"  # the prefix of the field managers of manual edits
 _OWNERS = re.compile(r'conflicts? with "([^"]+)"')
 _UNKNOWN_FIELD = "field not declared in schema"
-_CRD = "the NodeResourceTopology CRD (see `pinfold docs reports`)"
+_CRD = "the NodeResourceTopology CRD (see `pinfold docs occupancy`)"
 
 
 class RestoredObjectError(AgentError):

@@ -1,6 +1,6 @@
 """Encodes the node occupancy report and the pod placement annotations for schedulers and accountants.
 
-See docs/concepts/reports.md. The accountant decodes reports in `pinfold.parts.queues.accounting.node_report`. CPU lists use
+See docs/guides/occupancy.md. The accountant decodes reports in `pinfold.parts.queues.accounting.node_report`. CPU lists use
 the kernel's format, resource lists use Kubernetes quantities, and zone amounts are plain numbers of CPUs or bytes.
 
 To add a field to the report, declare it in `../rules/values.py`, set it in

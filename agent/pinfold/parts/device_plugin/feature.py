@@ -118,7 +118,7 @@ class TokenAdvertiser(Feature):
                 withdraw_tokens(HTTPClient(connection), node_name(self._config), plugin.stop)
         except AgentError as error:
             text = "the Node still shows CPU tokens, so the kubelet may reject new pods for ten seconds"
-            hint = "let the agent get nodes, patch nodes/status and list pods; see `pinfold docs devices`"
+            hint = "let the agent get nodes, patch nodes/status and list pods; see `pinfold docs device-plugin`"
             log_event(_log, logging.WARNING, text, error=error, hint=hint)
         finally:
             plugin.stop()

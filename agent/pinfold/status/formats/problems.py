@@ -6,7 +6,7 @@ from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.status_keys import PodIdentity, ProblemEntry, ProblemFields, Status
 
 _UNDECIDED = ("AwaitingQueue", "Waiting")  # the reasons in `refused` for an edit that only waits
-_GENERAL_REMEDY = "see `pinfold docs messages`"
+_GENERAL_REMEDY = "see `pinfold docs troubleshooting`"
 
 
 def encode_problem(message: str) -> ProblemEntry:

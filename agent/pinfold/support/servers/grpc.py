@@ -1,7 +1,7 @@
 """Limits that apply to all clients of a gRPC server together: connections, calls and unread response bytes.
 
 In measurements, a call uses about 15 KiB of memory until its response is read, and a connection uses 17 KiB.
-docs/reference/grpc.md has the totals.
+docs/reference/api.md has the totals.
 """
 
 from __future__ import annotations

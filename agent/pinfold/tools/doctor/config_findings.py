@@ -88,7 +88,7 @@ def _check_machine(config: Config, sysroot: Path) -> Iterator[ConfigFinding]:
         yield ConfigFinding("machine", Impact.CANNOT_START, error)
         return
     if warning := isolcpus_warning(managers):
-        yield _warn("reserved", warning, "see `pinfold docs isolcpus`")
+        yield _warn("reserved", warning, "see `pinfold docs cpus`")
     if managers.cpu is None:
         return
     options = managers.cpu.options

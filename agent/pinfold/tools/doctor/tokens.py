@@ -36,7 +36,7 @@ from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 
 _REQUEST_SECONDS = 5.0
 _LABEL = f"{NAMESPACE_LABEL}=true"
-_BY_HAND = f"write the request for {CPU_TOKENS} in the pods; see `pinfold docs devices`"
+_BY_HAND = f"write the request for {CPU_TOKENS} in the pods; see `pinfold docs device-plugin`"
 _IGNORED = "devicePlugin.ignoredResources"
 _SETUP = "the admission policy and the namespaces' labels"
 
@@ -222,7 +222,7 @@ def _check_pods(setup: TokenSetup) -> Iterator[CheckResult]:
     if short := setup.select_pods(TokenRequest.TOO_SMALL):
         yield _warn(
             f"{_describe_pods(short)} too few {CPU_TOKENS} ({_name_pods(short)})",
-            "request one for each exclusive CPU, in the container that has the device; see `pinfold docs devices`",
+            "request one for each exclusive CPU, in the container that has the device; see `pinfold docs device-plugin`",
         )
 
 

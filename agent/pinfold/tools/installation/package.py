@@ -60,7 +60,7 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     has_plugin = host.is_active(PLUGIN_UNIT) or bool(host.list_enablement_links(PLUGIN_UNIT))
     if any(host.list_agents().values()) or (is_valid and is_state_foreign(config, host.path(config.state.directory))):
         yield "Another agent, such as the chart's, manages this node, so pinfold.service was not started."
-        yield "Run only one of them; see `pinfold docs install`."
+        yield "Run only one of them; see `pinfold docs systemd`."
         if has_plugin:  # it can run beside the chart
             yield from _start(host, PLUGIN_UNIT)
         return

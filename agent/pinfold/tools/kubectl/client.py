@@ -68,7 +68,7 @@ class WatchRefusedError(KubectlError):
 class MissingCRDError(KubectlError):
     """The cluster does not serve NodeResourceTopology objects."""
 
-    hint = "install the CRD with the Helm chart, and set reports.kubernetes.status: true; see `pinfold docs kubectl`"
+    hint = "install the CRD with the Helm chart, and set reports.kubernetes.status: true; see `pinfold docs commands`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,7 +342,7 @@ def _translate_list_error(error: KubectlError, resource: Resource, namespace: st
         where = f"in namespace {namespace}" if namespace else "at the cluster scope"
         return ForbiddenError(
             text,
-            hint=f"you need permission to list {resource.name} {where}; see `pinfold docs kubectl` for a ClusterRole",
+            hint=f"you need permission to list {resource.name} {where}; see `pinfold docs commands` for a ClusterRole",
         )
     if reason == "NotFound" and resource is TOPOLOGIES:
         return MissingCRDError(f"the cluster has no CustomResourceDefinition {resource.name} in version v1alpha2")

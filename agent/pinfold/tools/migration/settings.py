@@ -176,7 +176,7 @@ def list_migration_warnings(
     if not config.sources.has_kubelet_source:
         yield (
             "no pod source is configured for this kubelet, so pinfold will not see its pods start or terminate: "
-            "set sources.pods, sources.kubelet or sources.apiserver (see `pinfold docs kubelet`)"
+            "set sources.pods, sources.kubelet or sources.apiserver (see `pinfold docs kubernetes`)"
         )
 
 

@@ -32,7 +32,7 @@ DIFFERENT = [
     "topology-33",
     "topology-35",
     "fractions-12",
-]  # docs/optional/queue-rules.md lists the differences
+]  # docs/optional/queues.md lists the differences
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.docs.pages import ROOT, fenced
 
-REFERENCE = ROOT / "docs/reference/kubectl.md"
+REFERENCE = ROOT / "docs/reference/commands.md"
 _names: dict[str, Any] = {}
 exec("".join(fenced(REFERENCE, "python")), _names)
 is_pinned = _names["is_pinned"]

@@ -161,7 +161,7 @@ def _to_reported_pod(pod: PodOccupancy) -> ReportedPod:
 class ReportError(BadInputError):
     """A node report cannot be decoded."""
 
-    hint = "see `pinfold docs schemas` for the format of node reports"
+    hint = "see `pinfold docs api` for the format of node reports"
 
 
 def decode_report(body: bytes) -> NodeReport:

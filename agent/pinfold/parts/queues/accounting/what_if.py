@@ -41,7 +41,7 @@ FindLocalPod = Callable[[str], "LocalPod | None"]
 class QuestionError(BadInputError):
     """A what-if request is invalid."""
 
-    hint = "see `pinfold docs http` for the request formats"
+    hint = "see `pinfold docs api` for the request formats"
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps. Here siblings are
 processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums (see
-`docs/optional/queue-rules.md`).
+`docs/optional/queues.md`).
 """
 
 from __future__ import annotations

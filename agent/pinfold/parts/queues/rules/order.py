@@ -1,7 +1,7 @@
 """The scheduling order of queues. Two queues are ordered by the first criterion on which they differ.
 
 Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, applies only
-if `queuePriorityInQuotaReclaim` is enabled (docs/optional/queue-rules.md).
+if `queuePriorityInQuotaReclaim` is enabled (docs/optional/queues.md).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ increase must fit the limit of the pod group's queue and of every ancestor. For 
 fit their quotas. CPU is counted in whole millicores, and memory in whole bytes.
 
 Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize. Where the two
-differ, this module follows the code (docs/optional/queue-rules.md). Checking pod-level requests is a pinfold extension.
+differ, this module follows the code (docs/optional/queues.md). Checking pod-level requests is a pinfold extension.
 """
 
 from __future__ import annotations

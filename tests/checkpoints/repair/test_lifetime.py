@@ -195,7 +195,10 @@ def test_pod_that_lacks_cpus_reserves_them_and_gets_them(node):
     node.repair()
     assert node.show("db") == ("3-4", [0], "CPUsMissing")
     assert node.plan() == [
-        "no-room: pod default/db: container app has 2 exclusive CPUs instead of 4; there is no room to repair that"
+        (
+            "no-room: pod default/db: container app has 2 exclusive CPUs instead of 4; "
+            "there is no room to repair that until other pods shrink or end"
+        )
     ]
     node.end("small")
     node.run(pod("new", 1))

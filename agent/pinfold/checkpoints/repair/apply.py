@@ -4,7 +4,7 @@
 others wait for an administrator (`pinfold checkpoint repair --apply`); until then, the affected pods keep their
 allocations and are marked degraded. When CPUs or memory are replaced, the recorded initial allocation is updated too.
 `pinfold.checkpoints.repair.replacement` needs no administrator after a reboot.
-docs/guides/troubleshooting.md describes each rule. `pinfold.reconcile.adoption` handles containers that are not in the state.
+`RepairRule` describes each rule. `pinfold.reconcile.adoption` handles containers that are not in the state.
 """
 
 from __future__ import annotations
@@ -120,7 +120,8 @@ def plan_repair(
         elif is_resize_waiting(managers, before, uid, devices or {}):
             steps.append(RepairStep(RepairRule.RESIZE_WAITS, True, f"{text}; {_describe_wait(managers)}", (uid,)))
         else:
-            steps.append(RepairStep(RepairRule.NO_ROOM, True, f"{text}; there is no room to repair that", (uid,)))
+            text += "; there is no room to repair that until other pods shrink or end"
+            steps.append(RepairStep(RepairRule.NO_ROOM, True, text, (uid,)))
     marks = _list_marks(after.pods)
     return replace(plan, steps=tuple(steps), whole=after.grants, marks_after=marks, records_after=after.pods)
 
@@ -180,7 +181,7 @@ def record_reboot(managers: Managers, state: State, change: Change) -> State:
     for uid, record in state.pods.items():
         obligations = find_obligations(managers, state.grants, record)
         if obligations and not record.obligations and has_other_cpus:
-            obligations |= {Obligation.WHOLE_CORES}  # 0.5.0 did not record whether the pod had them
+            obligations |= {Obligation.WHOLE_CORES}  # a record without `obligations` does not say whether it had them
         suspect = replace(record, obligations=obligations | {Obligation.REALLOCATION})
         blames_layout = has_other_cpus or has_other_nodes or Obligation.ALIGNMENT not in obligations
         for difference in find_differences(managers, state.grants, suspect, losses.get(uid, ())):

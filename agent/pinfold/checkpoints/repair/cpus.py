@@ -49,7 +49,8 @@ def check_cpus(
             RepairStep(
                 RepairRule.SHARED_POOL_EMPTY,
                 False,
-                "the shared pool is empty: containers without exclusive CPUs keep their current cpusets",
+                "the shared pool is empty: containers without exclusive CPUs keep their current cpusets; "
+                "delete a pod that has exclusive CPUs",
             )
         )
     return CPURepair(tuple(steps), safe, replace(safe, default=pool))
@@ -62,10 +63,13 @@ def _plan_repair_for_none_policy(
     widened = CPUState(change.now.online)
     if allocated_cpus:
         pods = ", ".join(f"{allocated_pods.name(uid)} ({cpus})" for uid, cpus in allocated_cpus.items())
-        text = f"cpuManagerPolicy is now none, but these pods keep their exclusive CPUs until they terminate: {pods}"
-        return CPURepair(
-            (RepairStep(RepairRule.POLICY_CHANGED, False, text, tuple(allocated_cpus)),), cpu_state, widened
+        text = (
+            "cpuManagerPolicy is now none, but these pods keep their exclusive CPUs "
+            f"until they terminate or a repair unpins them: {pods}"
         )
+        done = f"cpuManagerPolicy is now none, and these pods no longer have exclusive CPUs: {pods}"
+        step = RepairStep(RepairRule.POLICY_CHANGED, False, text, tuple(allocated_cpus), applied_text=done)
+        return CPURepair((step,), cpu_state, widened)
     if change.was is not None and change.was.cpu_policy != "none" and cpu_state.default:
         text = "cpuManagerPolicy is now none; no pod has exclusive CPUs"
         return CPURepair((RepairStep(RepairRule.POLICY_CHANGED, True, text),), widened, widened)

@@ -65,8 +65,13 @@ def _plan_repair_for_none_policy(memory: MemoryState, change: Change, allocated_
     held = tuple(uid for uid in allocated_pods.order if charged_blocks(memory, uid))
     if held:
         pods = ", ".join(map(allocated_pods.name, held))
-        text = f"memoryManagerPolicy is now None, but these pods keep their pinned memory until they terminate: {pods}"
-        return MemoryRepair((RepairStep(RepairRule.POLICY_CHANGED, False, text, held),), memory, MemoryState())
+        text = (
+            "memoryManagerPolicy is now None, but these pods keep their pinned memory "
+            f"until they terminate or a repair unpins them: {pods}"
+        )
+        done = f"memoryManagerPolicy is now None, and these pods no longer have pinned memory: {pods}"
+        step = RepairStep(RepairRule.POLICY_CHANGED, False, text, held, applied_text=done)
+        return MemoryRepair((step,), memory, MemoryState())
     if change.was is not None and change.was.memory_policy != "None":
         step = RepairStep(RepairRule.POLICY_CHANGED, True, "memoryManagerPolicy is now None; no pod has pinned memory")
         return MemoryRepair((step,), MemoryState(), MemoryState())

@@ -1,4 +1,4 @@
-"""The data types of a repair: rules, steps and the plan. docs/guides/troubleshooting.md describes each rule."""
+"""The data types of a repair: rules, steps and the plan."""
 
 from __future__ import annotations
 
@@ -15,7 +15,34 @@ DEFAULT_TOLERANCE_BYTES = 64 << 20
 
 
 class RepairRule(StrEnum):
-    """The rule that produced a repair step."""
+    """The rule that produced a repair step. The values are part of `checkpoint repair -o json`.
+
+    These steps are automatic:
+    * `owner-keeps`, `orphans-return`: a CPU that is both allocated and shared stays with its pod, and one that is neither joins
+      the shared pool.
+    * `cpus-added`, `cpus-gone`, `reservation-changed`, `isolation-changed`: free CPUs change pools. With
+      `state.confirmNewCPUs`, new CPUs are not used until an administrator applies the repair.
+    * `options-changed`, and `policy-changed` when a static policy is enabled: the change applies only to new pods.
+    * `memory-drift`, `memory-changed`, `memory-recounted`, `numa-node-added`: the memory tables are recomputed, and the
+      allocations stay. Drift is a change within `state.memoryTolerance`. The agent checks the hugepage pools every
+      `enforcement.periodSeconds`.
+    * `unknown-pod`: an allocation without a record, as after an import, is kept while a source lists the pod or the pod has
+      processes.
+    * `adopted`, `not-proven`: a running pod that the state lacks keeps its CPUs, or is admitted like a new one.
+
+    These steps wait for an administrator, unless a reboot has removed the hardware (`record_reboot`):
+    * `cpus-lost`, `reserved-held`: the pod gets a replacement for each CPU that is offline or now reserved.
+    * `two-owners`: the pod that was admitted later gets a replacement. Until then, PodResources lists the CPU for neither pod.
+    * `shared-pool-empty`: no exclusive CPUs are allocated until a pod terminates.
+    * `policy-changed` when a static policy is disabled: the pods are unpinned. Until then they keep their allocations, even if
+      the policy is enabled again.
+    * `memory-short`: the allocations of the pods admitted last are reduced, and then grow back as far as the policy allows.
+    * `numa-node-gone`: pods keep their remaining NUMA nodes. The step is automatic if no pod had memory there.
+    * `unit-gone`: a pin whose unit is deleted or masked gives up the CPUs that the repair needs.
+    * `reallocated`: a degraded pod is aligned or completed, in place if there is room, and otherwise on other NUMA nodes.
+
+    `no-room` and `resize-waits` only explain why a degraded pod stays as it is.
+    """
 
     OWNER_KEEPS = "owner-keeps"  # a CPU is both in the shared pool and allocated to a pod
     ORPHANS_RETURN = "orphans-return"  # a CPU is neither in the shared pool nor allocated

@@ -3,6 +3,16 @@
 A running pod has its pages on its NUMA nodes, so the repair of a loss moves it as a whole only if it would not fit there even
 without other pods. If that repair leaves it degraded, the next one may move it. After a reboot, the workload has started anew,
 and moving it costs nothing.
+
+A repair moves only degraded pods. Each container first gets replacements on its own NUMA nodes, and then on others, as in a
+resize. Under `restricted` and `single-numa-node`, a pod that this splits is `Misaligned`. A repair does not check the free
+hugepages; a shortage is reported afterwards.
+
+After a reboot, pods with a higher priority come first, and then running pods. A pod waits until its devices are known. With
+`topologyManagerPolicy: none`, another NUMA layout alone moves nothing.
+
+Regular init containers are checked for size, but not for alignment. A reboot alone does not move a pod that was already
+`Misaligned`: the machine's CPUs must have changed, or with pinned memory its NUMA nodes.
 """
 
 from __future__ import annotations

@@ -78,7 +78,7 @@ def repair_command(**options: Any) -> int:
 
     The agent performs safe repair steps automatically. Use --apply to perform all steps. If no agent is running, --apply
     edits the state file directly. Combine --plan with --set to preview how a configuration change would affect the pods. The
-    exit status is 1 if there are steps that require --apply. For the rules, see `pinfold docs troubleshooting`.
+    exit status is 1 if there are steps that require --apply. For the rules, see `pinfold docs state`.
 
     \b
     Examples:

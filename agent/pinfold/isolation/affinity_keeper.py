@@ -1,6 +1,9 @@
 """Gives the host's threads their affinities back when a change of their cpuset has reset them.
 
 `pinfold.enforcement.rules.requested_affinity` has the rules.
+
+Before Linux 6.2, a thread that a program has bound to both exclusive and other CPUs gets the exclusive ones back only if the
+agent has seen them since its own start.
 """
 
 from __future__ import annotations

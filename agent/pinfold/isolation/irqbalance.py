@@ -3,6 +3,9 @@
 A list of banned CPUs sent to irqbalance replaces its configured list, and is lost when it restarts. The list takes effect in
 the next balancing round, and until then irqbalance reports the previous one. irqbalance may then accept no connections for
 a whole round, so this client never waits.
+
+The socket exists since irqbalance 1.8, unless it was built without its user interface. Without the socket, the agent can only
+report that another program moves IRQs back. The file `host_isolation` remains until irqbalance has lifted the ban.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Applies host isolation: reads the host's CPU settings, saves their original values, writes new ones and verifies them.
 
 Applying an empty `DesiredIsolation` restores the original values.
+
+An IRQ counts by the CPU to which the kernel delivers it (`effective_affinity_list`). Before a container starts, only new IRQs
+and those that were on its CPUs at the last reading are moved. All IRQs are read a second later, and in each periodic pass.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
 """Reads the CPU settings of the host's systemd units, whether they are running or not.
 
 The unit files are the main source. systemd is asked only about units whose files this process cannot see: in a pod, all of them.
+
+Templates, slices and the default in system.conf count too. Except on a Kubernetes node, `taskset` and `numactl` in a service's
+start commands and scripts count as settings.
+
+In a pod, systemd is asked at the start, after each daemon-reload and every _MAX_AGE_SECONDS, and no service is restricted until
+it has answered. The agent then learns a service's `AllowedCPUs=` only just after the service has started.
 """
 
 from __future__ import annotations

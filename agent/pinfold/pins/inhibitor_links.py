@@ -6,6 +6,10 @@ remove it: when the state directory or the program is deleted.
 
 An upgrade must keep the anchor's target, or every evicted service could start. Stored links can also lead to
 `agent/node/state/holds.py` until an agent has converted them, so debian/rules and release/install.sh keep that path too.
+
+The assertion has no effect while systemd cannot see the state directory or the program, as in the agent's private /tmp or on a
+file system that is not mounted yet. The agent then stops the service again, and lists a problem. If `state.directory` changes,
+`pinfold pin UNIT` must rewrite the drop-in.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Checks whether a systemd service chooses its own CPUs, with which it would fail to start in the slice of a pin."""
+"""Checks whether a systemd service chooses its own CPUs, with which it would fail to start in the slice of a pin.
+
+Threads or workers may divide all CPUs among themselves. A program that sets its own affinity is detected only while it runs.
+The same is true of a `taskset` in a here-document, or one that depends on a computed value.
+"""
 
 from __future__ import annotations
 

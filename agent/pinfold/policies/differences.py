@@ -4,6 +4,9 @@
 
 A policy that was tightened applies only to new pods, so a pod is held only to the rules that it was admitted under, or has met
 since. Its record has them: `affinities` for the NUMA nodes, and `obligations` for the rest.
+
+A new pod can be `Misaligned` if the reserved CPUs split cores: the kubelet's algorithm may allocate the other threads of these
+cores despite `full-pcpus-only`.
 """
 
 from __future__ import annotations
@@ -99,7 +102,7 @@ def find_obligations(managers: Managers, grants: Grants, record: PodRecord) -> f
     found = set(record.obligations)
     manager = managers.cpu
     held = grants.cpu.held_by(record.pod.uid)
-    is_first_look = not found  # as for an imported pod, or a record of 0.5.0, which could forget a waiting resize
+    is_first_look = not found  # as for an imported pod, or a record without `obligations`
     if held or (is_first_look and record.degraded_reason in (*RESIZE_REASONS, Reason.CPUS_MISSING)):
         found.add(Obligation.EXCLUSIVE_CPUS)
     if not found and not holds(grants, record.pod.uid):

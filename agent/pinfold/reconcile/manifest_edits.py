@@ -1,4 +1,9 @@
-"""Validates manifest edits that would replace a running pod, so that a mistake in an edit never terminates the pod."""
+"""Validates manifest edits that would replace a running pod, so that a mistake in an edit never terminates the pod.
+
+Sizes, labels and most annotations change in place. An annotation that selects CPUs or GPUs recreates the pod, unless it is a
+pin. Any other field recreates it too. A recreated pod waits until the old processes have exited, and restoring the manifest
+with the pod's sizes cancels the termination. A rejected edit is retried when it may succeed.
+"""
 
 from __future__ import annotations
 

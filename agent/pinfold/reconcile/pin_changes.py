@@ -3,6 +3,10 @@
 Such an edit changes a pin's CPU preferences or a pod's queue together with its size, or gives a pin what an earlier policy did
 not. It is a resize, with all of its checks, but is never deferred: if it is rejected, the pod stays as it is, and the next
 reconciliation tries again.
+
+A pin from before a static policy gets pinned memory with its next `--memory`, and exclusive CPUs with its next `--cpu`, or with
+an edit of that size in its manifest. It keeps its CPUs if their number stays and the memory fits beside them. Otherwise, and
+sometimes with `topologyManagerPolicy: none`, it is placed like a new pin.
 """
 
 from __future__ import annotations

@@ -24,6 +24,9 @@ def command(**options: Any) -> int:
     container is complete when its command exits with status 0. For systemd services and Podman or Docker containers, use
     `pinfold pin` instead.
 
+    If CMD exits on its own, its background processes can keep running. To use a real-time policy, set it inside the pod, as
+    with `chrt -f 1 COMMAND`.
+
     \b
     Examples:
       pinfold exec web app -- ./server --port 8080

@@ -36,6 +36,10 @@ def command(**options: Any) -> int:
     CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent, and prints
     the commands that make its changes take effect.
 
+    On cgroup v1, the change applies only to services that start after `systemctl daemon-reexec`. On cgroup v2, if a unit's own
+    CPUs include no reserved CPU, its whole slice keeps them. The CPUs that --shared adds can still become exclusive later. In
+    the agent's pod, the command can only print the drop-ins.
+
     \b
     Examples:
       pinfold host-services

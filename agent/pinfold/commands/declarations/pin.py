@@ -79,13 +79,16 @@ _container_option = click.option(
     "--cpu",
     metavar="COUNT",
     callback=_parse_quantity,
-    help="Number of CPUs. An integer count is allocated as exclusive CPUs.",
+    help="Number of CPUs. An integer count is allocated as exclusive CPUs. "
+    "A fraction, such as 500m, is a limit in the shared pool.",
 )
 @click.option(
     "--memory",
     metavar="SIZE",
     callback=_parse_quantity,
-    help="Hard memory limit, such as 512Mi or 4Gi. The Static memory policy requires it, and pins that amount to NUMA nodes.",
+    help="Hard memory limit, such as 512Mi or 4Gi. The Static memory policy requires it, and pins that amount to NUMA nodes. "
+    "The limit includes the page cache. Where cgroup2 is mounted with memory_hugetlb_accounting, as by systemd 259, it also "
+    "includes hugepages. Without this option, reports and queues count only the CPUs.",
 )
 @click.option(
     "--queue", metavar="NAME", callback=_parse_queue, help="The queue to charge. An empty name removes the queue."
@@ -117,6 +120,12 @@ def pin(**options: Any) -> int:
     rolled back. If that could no longer restore the earlier allocation, an interrupted command finishes instead.
     Requires root, cgroup v2 and systemd.
 
+    NAME can also be an alias, or a template instance such as postgresql@17-main. The unit's user, sandboxing and journal work
+    as before.
+
+    The first pin of a service reloads systemd. Every reload revokes the devices that a hook granted to running containers, such
+    as NVIDIA GPUs without CDI. Restart such containers afterwards.
+
     \b
     Examples:
       pinfold pin redis-server.service --cpu 2 && systemctl restart redis-server
@@ -138,6 +147,9 @@ def unpin(**options: Any) -> int:
 
     If the workload is evicted, the units that the eviction has stopped are started. The command also works if the unit
     or the pod's manifest has been deleted.
+
+    Unpinning a service reloads systemd. Every reload revokes the devices that a hook granted to running containers, such as
+    NVIDIA GPUs without CDI. Restart such containers afterwards.
 
     \b
     Examples:

@@ -1,4 +1,8 @@
-"""The checks with which `pinfold pin` rejects a pin that its workload could not use."""
+"""The checks with which `pinfold pin` rejects a pin that its workload could not use.
+
+A pin is not allocated hugepages, but those that a running workload has mapped must fit its new NUMA nodes. A stopped service is
+not checked for that.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The steps of `pinfold pin`: plan, check, try, apply and describe. Only `_apply_plan` writes files."""
+"""The steps of `pinfold pin`: plan, check, try, apply and describe. Only `_apply_plan` writes files.
+
+After a failed write to a cgroup, or if the agent stops during the command, a pin that had already moved can keep its new CPUs
+and NUMA node despite the rollback. `pinfold status` shows the result.
+"""
 
 from __future__ import annotations
 

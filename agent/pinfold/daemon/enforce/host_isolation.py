@@ -2,6 +2,11 @@
 
 Without `enforcement.hostIsolation`, only the services leave, and only the CPUs of `pinfold pin` and `pinfold exec`.
 It runs in its own thread, so that a slow write never blocks the reconcile loop.
+
+A container's start waits for the host for at most _WAIT_SECONDS, and with NRI for at most half of
+`enforcement.nri.waitSeconds`. A write that fails or hangs causes only a warning. Without its mounts, the agent reports what it
+could not restore, and keeps the saved values. `helm upgrade` therefore keeps the mounts for one revision after the key is
+removed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The agent's side of `pinfold pin`: confirms that a pod is pinned, and finds pins whose unit or manifest is gone."""
+"""The agent's side of `pinfold pin`: confirms that a pod is pinned, and finds pins whose unit or manifest is gone.
+
+A stopped unit keeps its CPUs. A pin with neither a unit nor processes gives them up if another pod needs them: at once for
+`pinfold pin`, for a repair and after a reboot, and otherwise after MISSING_UNIT_SECONDS. If the unit returns, its pod is
+admitted again when there is room. Settings that a pin has lost reach the metrics within INHERITANCE_SECONDS.
+"""
 
 from __future__ import annotations
 

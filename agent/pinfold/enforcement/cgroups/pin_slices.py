@@ -5,6 +5,12 @@ persistent: systemd applies the last allocation at boot, even without the agent.
 
 Pinned services do not depend on the agent's unit. Such a dependency would let a hung agent delay them, and would form a
 cycle with the agent's own dependencies.
+
+The properties are in /etc/systemd/system.control. A repair that was applied while the agent was stopped reaches them at its
+next start. A workload whose CPUs are gone still starts, and is `not applied` until the agent replaces them.
+
+After a slice's properties are removed, systemd 257 can warn that unrelated units have changed on disk. The warning is wrong,
+and ends with the next daemon-reload, which the agent never causes.
 """
 
 from __future__ import annotations
@@ -285,7 +291,10 @@ class WorkloadSlices:
                 outside := self._find_tasks_outside_slice(group, unit)
             ):
                 if unit != service and outside.problem:
-                    problem = f"{unit} still runs in /{outside.path}, until its connection is closed"
+                    problem = (
+                        f"{unit} still runs in /{outside.path}, until its connection is closed; "
+                        "it started before the pin, so wait for it to end"
+                    )
                     return replace(outside, problem=problem)
                 return outside
         if not members:

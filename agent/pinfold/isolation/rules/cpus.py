@@ -6,6 +6,13 @@ treated as the original.
 
 A top-level cgroup is restricted as a whole. If a unit inside it needs an exclusive CPU (`host_units.confinement`), the
 unit's ancestors keep that CPU, and their other children are restricted instead.
+
+Services are the top-level cgroups without pods, such as system.slice, user.slice and init.scope. In a cgroup that contains pods
+or pins, the other units are restricted one by one. Only `cpuset.cpus` is written, never a unit's `AllowedCPUs=`. A cgroup with
+tasks cannot return to an empty `cpuset.cpus`, so it gets all CPUs when it is restored. A unit that is confined to CPUs in
+`isolcpus=` keeps them.
+
+The default affinity of new IRQs is restricted too. An IRQ that would have no CPU left moves to the other CPUs of its NUMA node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Suppose that `db.service` was just pinned to CPUs 2-6. It runs in system.slice until its restart, so restricting that slice
 would move it off its own CPUs. The host therefore leaves a pin's CPUs only once the workload no longer runs outside the pin.
+
+For a template, all earlier instances must have ended. A container or a guest counts from its first start in the pin's slice.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Reads systemd's units for `pinfold.parts.teams.rules.unit_graph`, and starts the units that an eviction has stopped."""
+"""Reads systemd's units for `pinfold.parts.teams.rules.unit_graph`, and starts the units that an eviction has stopped.
+
+The units return in one transaction of the transient unit `pinfold-return-*.service`, so their order applies, and
+`RefuseManualStart=` does not prevent it. Their failures and start limits are reset first. If systemd refuses the transient
+unit, they are started one by one, with all that they want.
+"""
 
 from __future__ import annotations
 

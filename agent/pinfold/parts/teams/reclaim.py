@@ -3,6 +3,15 @@
 `pinfold.parts.teams.rules.reclaim` decides, and the reconciliation releases the victims. Each step compares the saved evictions
 with the state, so an agent that is killed at any point continues where it was. Only SIGTERM, or the request to start the
 units, can then be sent twice. No unit is stopped before its name is saved.
+
+No pin is evicted while systemd does not answer, or takes too long to list the units (`stopping._PLAN_SECONDS`). A trigger or a
+container that starts during an eviction is stopped within _CHECK_SECONDS. A `systemctl start` that has failed meanwhile is not
+repeated at the return. A finished eviction is shown for an hour.
+
+The units return when the pod is admitted again and its allocation is applied, even if `queues.reclaim` was turned off. They
+also return when the pin's manifest is deleted, and with `pinfold unpin`, `pinfold release --apply` or the removal of pinfold.
+After a release, `pinfold pause --off` stops them again if the pod still waits. If the file `evictions` is damaged or deleted
+while the agent is down, the service can start, and the administrator must start its units.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A setting of system.slice applied to all services, so its copy goes to the slice of all pins. Any other goes to the pin's
 own slice. The command writes files, because `systemctl set-property` accepts only some settings.
+
+`CPUQuota=`, `MemoryMax=` and `MemoryHigh=` of another slice need no copy if the pin's size is within them. A pin cannot keep a
+limit below its size, `AllowedCPUs=`, `AllowedMemoryNodes=` or `DisableControllers=`, so the command takes the service out of
+such a slice. A copy stays after `pinfold unpin`, and after its original is removed.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 With `IPAddressDeny=any` on system.slice, a service in pinfold.slice has no firewall until that slice has the setting too.
 Every setting counts, except for a few harmless ones, so that those of a later systemd count too.
 Sources: systemd.resource-control(5), systemd.slice(5).
+
+A service keeps a setting if the service, the pin's slice or pinfold.slice has the same value or a lower limit. CPU weights are
+harmless, because a pin has its own CPU time. The slices of a stock Debian 12 or 13 need no copy. A pin that lacks a setting can
+be resized, but cannot grow beyond a limit that it lacks.
 """
 
 from __future__ import annotations

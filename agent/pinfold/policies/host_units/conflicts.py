@@ -3,6 +3,10 @@
 The kernel intersects a cpuset with its parent's. If nothing is left, the cgroup silently gets all of the parent's CPUs, and a
 unit with `CPUAffinity=` fails to start. `pinfold.policies.host_units.avoidance` keeps new allocations off these CPUs, and
 `pinfold.isolation.rules.cpus` leaves them to the unit if that was not possible.
+
+The cpusets of nested cgroups count, such as those of libvirt's virtual CPUs. The affinity of a running process counts unless
+the program's threads or workers divide all CPUs among themselves. With host isolation, a service's affinity also counts for a
+minute after its process has exited, so that it can restart.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Both operations make systemd enable or disable the cpuset controller, and a removal also widens cpusets. The kernel then gives
 each thread all CPUs of its cgroup, including those of `isolcpus=`. Since Linux 6.2, it makes an exception for a thread that has
 requested an affinity. The agent does not run at these times, so the installer undoes this.
+
+If a command of `pinfold exec` outlives the removal, the controller is disabled only when it ends. Before Linux 6.2, the units
+that have an affinity must then be restarted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,18 @@
 """Lists the mistakes in the files of `queues.objects`, for `pinfold config check` and the agent's status.
 
 Each message names the file, the field and the remedy.
+
+What a mistake means for the manifest pods of the queue, of which the unchecked ones wait unless `queues.failOpen` is set:
+* Error: a file is missing, is not YAML, or has become empty. The last objects that were read apply until a restart.
+* Error: a Queue is invalid, has a missing parent, or is in a cycle. Its pods are unchecked.
+* Error: two Queues have the same name. The first one applies.
+* Warning: no Queue is defined, a file or object is skipped, or `spec`, `resources` or `parentQueue` is misspelt or misplaced.
+  The pods are unchecked.
+* Warning: a Queue has no `resources`, or a negative bound other than -1. That value limits nothing.
+* Warning: another key is unknown, or a quota or limit is omitted. The value is 0.
+* Warning: an amount seems to have the wrong unit, or a limit is below its quota. The values apply as written.
+
+`pinfold config check` fails on an error only if `queues.enabled` is set. With `--sysroot`, a missing path is only a warning.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ missing there. It backtracks only if that fails, needs the priority rule, or lea
 
 Every result is minimal: without any one of its victims, the reclaimer would not fit. Among the results, the best one has the
 fewest victims of the priority rule, then the fewest that could reclaim in turn, and then the preferred victims.
+
+The preferred victims are the pods whose manifest is deleted, then those of queues over their fair share, of queues over their
+quota, and of the last queue in order. Pods are evicted one by one, not as gangs. The search always tries the preferred pods of
+each NUMA node, L3 cache or core type. It tries other combinations only up to a limit, and `pinfold status` says if it has
+reached that.
 """
 
 from __future__ import annotations

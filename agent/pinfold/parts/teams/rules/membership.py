@@ -1,6 +1,19 @@
 """Which queue and priority a manifest pod asks for, and the gate that answers it.
 
 An accountant inside the agent answers at once. A separate one answers the node's report, whose `pending` pods are the questions.
+
+With `queues.reclaim`, the label `kai.scheduler/preemptibility` decides whether a manifest pod is preemptible:
+* With `preemptible`, it is, unless its PodGroup is `non-preemptible`, or says nothing and has a priority of 100 or more.
+* Without the label, it is preemptible only if its PodGroup is `preemptible`.
+* With any other value, it is not.
+
+Without `queues.reclaim`, and for Kubernetes pods, KAI-Scheduler's defaults apply: a priority of 100 or more makes a pod
+non-preemptible unless the label says otherwise. The priority is that of the pod's class: a PriorityClass of the accountant, one
+of KAI-Scheduler's, or the global default. `spec.priority` alone only orders pods.
+
+An admitted pod that changes its queue, PodGroup, preemptibility or priority class is checked like a new one. It keeps its CPUs,
+and does not wait behind other pods. With a separate accountant, an edit that recreates a pod is checked only after the old pod
+has ended, and running pods are checked again at least once per heartbeat.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ only if the first one can still start, by a reclaim if necessary, once they have
 and the node's room. A pod that could not start even then holds nothing back, and the next pod takes its place.
 A pod that requests nothing is never held back. A pod that waits for its quota holds back no preemptible pod, which takes
 none of that quota; such a pod becomes one of its predecessors.
+
+Pods in no queue are admitted first. An evicted pod waits like a new one, and a further pod of a running PodGroup does too. A
+resize is never held back. An invalid pod, or a pin whose unit is deleted or masked, holds nothing back, evicts nothing, and
+requests nothing from its queue. A restart of the agent resets the waiting times. A separate accountant holds no pod back.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Running pods are checked again as if they were new, so the result does not depend on how they were admitted, or on a
 restart of the agent.
+
+A queue that is duplicated, or has no `resources` or a negative bound, cannot lift a rejection.
 """
 
 from __future__ import annotations

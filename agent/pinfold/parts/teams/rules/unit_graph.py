@@ -1,6 +1,26 @@
 """What the stop of a pinned workload does to other systemd units, and which of them can be started again.
 
 systemd propagates a stop to the units that depend on a unit, but never a start (systemd.unit(5)).
+
+What stops, and what returns:
+* The service, the other services in its slice, and each unit that depends on a stopped one (`Unit.needs`, `Unit.follows`) stop,
+  and return if they were running. A unit that also depends on another victim waits for that one.
+* A unit with `StopWhenUnneeded=yes` that only stopped units need stops and returns.
+* A socket, timer, path or automount that triggers the service stops and returns, except an elapsed timer and a transient unit.
+* A running service that wants a stopped unit keeps running. It is started at the return if it has failed, unless someone has
+  run `systemctl reset-failed` on it. A client without any declared dependency is not covered.
+* A running unit that depends on the service only through an inactive one keeps running, but would not start at a boot. It is
+  started at the return if it is inactive.
+* A running oneshot job stops and runs again. A finished job, or another inactive unit, is started only if a returning unit
+  requires it, or if it is a job that a returning service wants and is ordered after.
+* A job with `RemainAfterExit=yes` stops, unless it is the pinned service and has no processes. It runs again if it is inactive.
+* A container, or the instance for one connection of a socket with `Accept=yes`, stops and does not return.
+* A unit does not return if it was disabled, masked or removed meanwhile, or conflicts with a unit that was started meanwhile.
+  The units that stop with it stay stopped too.
+
+A stop is not allowed if it would reach the agent, one of SYSTEM_UNITS, a unit that is transient, masked or removed, or a unit
+with `SuccessAction=` or `FailureAction=`. `RefuseManualStop=yes` on the service or a trigger prevents it too. A pin that is not
+preemptible also prevents it while that pin is inactive, if it could not start.
 """
 
 from __future__ import annotations

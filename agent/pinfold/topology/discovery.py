@@ -7,6 +7,10 @@ the same ids if they are correct, because they determine the CPU selection order
 * Cores are identified by their sibling lists, not by (package, core_id).
 * Uncore caches are identified by the CPUs that share them, even if a cache has no id or covers a whole NUMA node.
 * Packages without a usable kernel id are supported.
+
+Core types come from the PMU devices `cpu_core` and `cpu_atom` on Intel, from `cpu_capacity` on Arm, and from the hardware's
+maximum frequency on AMD (`amd_pstate_max_freq`, or else `cpuinfo_max_freq`). A lowered `scaling_max_freq` therefore makes no
+core type. No types are found if the driver reports one frequency for all cores.
 """
 
 from __future__ import annotations

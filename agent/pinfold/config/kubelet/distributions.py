@@ -2,6 +2,9 @@
 
 The `source` field of each distribution names the upstream code that its values were checked against. See also
 docs/reference/compatibility.md.
+
+These defaults are assumed: GKE's directories, the data directory of k3s, RKE2's file names and the snap's directories. The source
+for Talos is from 2022. The layouts are tested on a directory tree, except OpenShift's.
 """
 
 from __future__ import annotations

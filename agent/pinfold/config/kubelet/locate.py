@@ -1,6 +1,10 @@
 """Locates this node's kubelet: its process or unit, root directory, effective settings and runtime socket.
 
 If the settings cannot be found, no defaults are assumed: `Kubelet.settings` is None, and `Kubelet.problem` contains the reason.
+
+The process is found in the host's PID namespace, whatever its `--root-dir`. If the kubelet is stopped, its systemd unit is read
+instead. The file, the drop-ins and the flags are merged as the kubelet merges them. A running agent prefers `/configz`, and
+reads the settings again when a pod source recovers, and every five minutes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,16 @@
 
 `pinfold.daemon.gate.plugin` sets a spec when the runtime creates or updates the container. This module causes an update when the
 allocation changes. It does not use NRI's UpdateContainers, which can deadlock containerd before NRI 0.12.1.
+
+A failed update is retried, and is a problem in the status. `pinfold release` updates the specs too, but does not list them.
+
+Without NRI, a container starts without a cpuset, and this module sets it afterward. An update by the kubelet then restores the
+container's quota, which can shrink the virtual machine until the next period.
+
+Without `enforcement.runtimeEndpoint`, this module does not run. Only an update by the kubelet then changes a spec: to the CPUs
+that the pod has at that moment, or to none if it has lost its allocation or the node is released. Pods without exclusive
+resources get no cpuset. After a resize, a single container keeps the new quota, and a pod with several keeps the old limit in
+its status.
 """
 
 from __future__ import annotations

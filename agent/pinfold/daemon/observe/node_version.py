@@ -1,4 +1,14 @@
-"""Keeps the Kubernetes version and the workload partitions of the agent's node: first the saved ones, then the Node's."""
+"""Keeps the Kubernetes version and the workload partitions of the agent's node: first the saved ones, then the Node's.
+
+A start does not wait for the API server. Until that responds, the version is the one saved in the file `kubelet_version`, or
+else 1.36. An upgrade of the kubelet takes effect without a restart, moves no pod, and does not change
+`PodLevelResourceManagers`. If the new defaults change the QoS class of a running manifest pod, that pod has an infeasible
+resize until it is recreated.
+
+`kubeletVersion` overrides the Node, for example with the control plane's version while the kubelet is older. `pinfold explain`,
+the scheduler extender and `kubectl pinfold` use the agent's version, and each record of the decision log has its own. The
+accountant reads the Node's version itself.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,13 @@ Such a container has no cgroup on the host. Kata derives two things from the spe
 
 Sources: kata-containers, src/runtime/virtcontainers/sandbox.go (getSandboxCPUSet, calculateSandboxCPUs), and
 src/runtime-rs/crates/resource/src (cgroups/resource_inner.rs, cpu_mem/cpu.rs).
+
+A pod without any CPU limit gets vCPUs for the whole shared pool, as under the kubelet. During a CPU resize, all containers get
+their quotas back, so the virtual machine can shrink until the agent has seen the resize. In a pod with several containers, the
+resized one can have its old quota until the pod's status shows the new allocation.
+
+Without `sandbox_cgroup_only = true` and with the systemd cgroup driver, Kata's Go runtime puts the sandbox outside the pod's
+cgroup. Its specs are still updated, but its tasks are not found, so the pod is `not applied`.
 """
 
 from __future__ import annotations

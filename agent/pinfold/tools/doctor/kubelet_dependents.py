@@ -2,6 +2,8 @@
 
 They are recognized by the first word of their command line, because SPDK renames its main thread to `reactor_N`.
 If several programs share a binary, the subcommand must match too.
+
+Whether that step has been taken is not checked. The Kubernetes Power Manager is not detected.
 """
 
 from __future__ import annotations

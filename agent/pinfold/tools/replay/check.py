@@ -6,6 +6,8 @@ empty are equal. Floats have a tolerance of 1e-9, and integers must be equal.
 
 A result is unsafe if a CPU is allocated to two pods, or a terminated pod still has an allocation. `KNOWN` lists the
 deliberate differences from recorded decisions. docs/reference/differences.md describes each under the same name.
+
+After a pod with `init-containers-last` or `reserved-is-no-room`, a replay checks only that the allocations are safe.
 """
 
 from __future__ import annotations

@@ -1,7 +1,21 @@
 """The rotation: selects among the checks of `rotation_checks.py`, which are too slow to run in every `.ci/run`.
 
-A test joins a check with `pytest.mark.exhaustive(NAME)`. Each run has one group. As far as its time allows, it also has
-the checks that the last run has postponed, and those whose files have changed.
+A test joins a check with `pytest.mark.exhaustive(NAME)`. A run has:
+
+* The group that is due: the one that has not passed a full run on this machine for the longest time. On GitHub, the run number
+  decides, and on a new machine, the number of commits. PINFOLD_ROTATION selects others.
+* The checks that the last run has postponed.
+* The checks whose files have changed since PINFOLD_ROTATION_BASE, including uncommitted changes. The default is the last commit
+  that passed a full run on this machine, or else the parent. A check whose stage has passed since then is compared with that
+  later commit.
+
+A check of the last two kinds is postponed if the platform cannot run it, or if the run's estimate would exceed LIMIT_MINUTES.
+It runs with its group at the latest, so within ten full runs. A machine that keeps no record, as on GitHub, runs it only then.
+The limit does not apply to what PINFOLD_ROTATION names.
+
+The stages share two cores (`estimate_minutes`), so a group has either cluster checks or virtual machines. Not every group has
+been measured, and the first run on a machine takes longer, for packages and images. If a run takes longer than its log
+predicts, correct the minutes from its table of durations.
 
     python -m tests.rotation select           explain the selection on stderr, and print the value for PINFOLD_ROTATION
     python -m tests.rotation passed [STAGE]   record that a full run with PINFOLD_ROTATION has passed, or this stage of it

@@ -2,6 +2,10 @@
 
 It prints the smallest example of each loss, and a table by measure. The exit status is 1 if a decision is worse,
 or if trades.py does not list a trade or has a lower limit for it.
+
+Both sides make admissions, resizes and repairs from the same states. In a round trip, a new pod also grows and returns to its
+first size, and each side continues from its own states. That compares the pod, its mark and the place of the next pod, but no
+other harm to later pods. Other seeds can have losses that are older than your change, so compare them with HEAD.
 """
 
 from __future__ import annotations

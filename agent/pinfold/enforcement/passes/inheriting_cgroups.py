@@ -1,4 +1,12 @@
-"""Remembers which cgroups inherit their CPUs (`pinfold.enforcement.rules.inheritance`), and on which ancestors they can rely."""
+"""Remembers which cgroups inherit their CPUs (`pinfold.enforcement.rules.inheritance`), and on which ancestors they can rely.
+
+A container has its own cpuset instead of inheriting the shared pool:
+
+* while its parent's cpuset cannot be written, or cannot be stored for systemd;
+* if the kubelet uses the systemd driver, and the agent has no access to systemd;
+* while the node has a cpuset partition;
+* after `pinfold release`, and after a rollback to the kubelet's managers.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Compares memory allocations with the pages that the NUMA nodes really have.
 
 An allocation reserves nothing in the kernel, so processes without pinned memory can take its pages.
+
+Page cache and reclaimable slab count as free, but swap does not.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ def publish(name: str, sizes: list[int]) -> dict[str, Any]:
     managers = tree.node(machine, "0,64", memory_policy="Static", topology_policy="single-numa-node")
     pods = [tree.named(f"db-{number}-{name}", tree.guaranteed(str(cpus))) for number, cpus in enumerate(sizes)]
     worker = tree.Worker(managers, *pods, name=name)
-    encode_pod = getattr(worker, "running_pod", worker.pod)  # 0.9.0 has no `running_pod`
+    encode_pod = getattr(worker, "running_pod", worker.pod)  # the baseline's tree may lack `running_pod`
     return {
         "nodes": [{"apiVersion": "v1", "kind": "Node", **worker.node()}],
         "noderesourcetopologies": [worker.topology(tree.Heartbeat(time.time(), 3600))],

@@ -183,7 +183,7 @@ def test_corrected_annotation_places_a_waiting_pod():
     "annotations", [{HIDE_HYPERTHREADS: "true"}, {"pinfold.dev/granted-cpu-preferences": "one-thread-per-core"}]
 )
 def test_pod_that_got_its_cpus_without_a_preference_does_not_move(annotations):
-    """An earlier release stored the annotation of nri-plugins, but did not act on it."""
+    """A stored pod can have the annotation of nri-plugins, although its CPUs were chosen without it."""
     node = Node().run(wanting("p", 2)).run(wanting("p", 2, **annotations))
     assert node.cpuset("p") == "1,17"
     assert node.run(wanting("p", 3, **annotations)).cpuset("p") == node.held("p") == "1,16-17"

@@ -136,7 +136,7 @@ def is_standalone_surplus_unused(record: PodRecord, running: Set[str]) -> bool:
     init = set(list_init_containers(record.pod))
     if "" in running or not init.isdisjoint(running):
         return False
-    # A resize by 0.6.0 may have left the surplus, and without `pinfold exec` no container is ever seen running.
+    # A stored state may have a surplus from a resize, and without `pinfold exec` no container is ever seen running.
     return record.was_resized or any(
         memory_static.finished_before(record.pod.containers, name) == init for name in running
     )

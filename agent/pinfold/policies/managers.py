@@ -74,11 +74,11 @@ class ManagerConfig:
     confined_cpus: tuple[CPUSet, ...] = ()
     # False if pods keep their CFS quota, as with `enforcement.podQuota: strict`, or have none; affects only warnings
     removes_pod_quotas: bool = True
-    # False in the decision logs and reports of releases up to 0.6.0, which allocate within the merged hint alone
+    # False in decision logs and reports without this key, which allocate within the merged hint alone
     divides_cpus: bool = True
-    # False in the decision logs and reports of releases up to 0.8.0, where a pod without devices has the kubelet's order
+    # False in decision logs and reports without this key, where a pod without devices has the kubelet's order
     reorders_init_containers: bool = True
-    # False in the decision logs and reports of releases up to 0.9.0, where `restricted` counts reserved CPUs as room
+    # False in decision logs and reports without this key, where `restricted` counts reserved CPUs as room
     discounts_reserved_cpus: bool = True
     partitions: Partitions = None  # OpenShift's workload partitions
 

@@ -41,7 +41,7 @@ def test_metadata_changes_in_place_and_the_stored_fingerprint_stays_that_of_the_
         assert (admission(host), is_terminating(host), host.reasons()) == (before, False, {})
         assert set(getattr(record.pod, field)) == set(entries or ())
         (manifest,) = decode_manifests((host.folder / "manifests/db.json").read_bytes(), "").pods
-        assert record.fingerprint == manifest.fingerprint  # an earlier release compares only these
+        assert record.fingerprint == manifest.fingerprint
 
 
 def test_label_that_is_edited_while_the_agent_is_down_keeps_the_pod_and_its_preferences(host):

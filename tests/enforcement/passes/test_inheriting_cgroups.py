@@ -190,7 +190,7 @@ def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(no
 @pytest.mark.parametrize(
     ("pod_cpus", "cpus", "mems"),
     [("", "", ""), ("0-1", "1-2", "0"), ("", "1-2", "0")],
-    ids=["new pod", "left stuck by 0.5.0", "pinned by a static kubelet"],
+    ids=["new pod", "left stuck by an earlier agent", "pinned by a static kubelet"],
 )
 def test_pod_with_pinned_memory_follows_every_change_on_an_old_kernel(node, pod_cpus, cpus, mems):
     node.kernel.linux = OLD_LINUX
@@ -225,7 +225,7 @@ def test_pod_with_pinned_memory_follows_every_change_on_an_old_kernel(node, pod_
 def test_inheritance_adds_no_writes_to_a_pool_change_on_an_old_kernel(node):
     node.kernel.linux = OLD_LINUX
     costs = []
-    for inherits in (False, True):  # the first run leaves a cpuset on every cgroup, as 0.4.0 does
+    for inherits in (False, True):  # the first run leaves a cpuset on every cgroup
         with node.running(inherits=inherits):
             calls, _ = pin_pod(node)
             costs.append((calls, len(node.kernel.writes)))

@@ -56,9 +56,9 @@ def decode_logged_pod(obj: JSONObject) -> Pod:
 
 
 def migrate_facts(obj: JSONObject, *, is_from_kubelet: bool) -> None:
-    """Move the facts that releases up to 0.9.0 stored as annotations to the field `facts`. Raises BadInputError.
+    """Move the facts that an older format stores as annotations to the field `facts`. Raises BadInputError.
 
-    Those releases set the device's annotations only on a pod with `near=`, and `claimed-cpu` only on a kubelet's pod.
+    That format has the device's annotations only on a pod with `near=`, and `claimed-cpu` only on a kubelet's pod.
     On any other pod, such an annotation is the user's own, and stays.
     """
     pod, annotations = decode_pod(obj), Field(obj).get("metadata").get("annotations").value
@@ -71,7 +71,7 @@ def migrate_facts(obj: JSONObject, *, is_from_kubelet: bool) -> None:
         if re.fullmatch(r"[0-9]{1,3}", node):
             facts = replace(facts, device_numa_node=int(node))
         else:
-            facts = replace(facts, device_numa_error=error or node)  # 0.4.0 has the error in place of the node
+            facts = replace(facts, device_numa_error=error or node)  # the error may be in place of the node
     if is_from_kubelet and annotations.pop("pinfold.dev/claimed-cpu", None):
         facts = replace(facts, has_claimed_cpu=True)
     obj.update(encode_facts(facts))

@@ -15,7 +15,7 @@ from pinfold.topology.machine import Machine, RawCPU, discover
 def decode_config(config: JSONObject) -> ManagerConfig:
     """Decode the `input.config` of a record."""
     node_reserved, gates = config.get("node_reserved_memory"), config.get("feature_gates") or {}
-    if config.get("kubelet_version") == "1.37":  # pinfold 0.1.0 assumed this gate was on; later records set it
+    if config.get("kubelet_version") == "1.37":  # a record without this gate means that it is on
         gates = {"PodLevelResourceManagers": gates.get("AllBeta", True), **gates}
     return ManagerConfig(
         cpu_policy=config["cpu_policy"],

@@ -45,7 +45,7 @@ def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iter
 
 
 def add_inhibitor_checks(host: Host, state_directory: Path) -> bool:
-    """Update the drop-ins of releases before 0.5.0, and return whether there were any. Raises OSError."""
+    """Update the drop-ins that lack the check, and return whether there were any. Raises OSError."""
     is_changed = False
     for service in list_pinned_services(host.path(UNIT_DIRECTORY)):
         path = host.path(UNIT_DIRECTORY) / drop_in_path(service)

@@ -1,4 +1,4 @@
-"""An installation in a virtual environment, as the offline bundle and the manual steps of 0.2.0 make it.
+"""An installation in a virtual environment, made by the offline bundle or by hand.
 
 A file is deleted only if it is a link into the environment, an unchanged copy of one of its files, or listed by one of
 pinfold's own Python distributions.

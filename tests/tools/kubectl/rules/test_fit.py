@@ -335,7 +335,7 @@ def test_full_node_is_not_described_as_unexpected() -> None:
 def test_agent_that_would_ignore_preferences_does_not_fit_a_pod_that_has_some() -> None:
     worker = Worker()
     topology, pod = worker.topology(), named("p", guaranteed("2"))
-    del topology["metadata"]["annotations"][ALLOCATION_DETAILS]  # as from 0.3.0
+    del topology["metadata"]["annotations"][ALLOCATION_DETAILS]
     nodes = [(decode_node(worker.node()), node_view(topology, None))]
     fits = (
         evaluate_workload_fit(Workload("pod/p", replace(pod, annotations=each), 1), nodes).nodes[0].fits

@@ -46,7 +46,7 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.start_waits import WAIT, container_start_delay_reason
 from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
 from pinfold.topology.machine import Machine
-from tests.docs.pages import ROOT, fenced
+from tests.docs.pages import ROOT
 from tests.policies.cpu_machines import regular
 
 MACHINE = Machine(
@@ -57,8 +57,8 @@ _MOST_PASSES = 8  # each migration of pages can let further pods be confined
 
 
 def read_guide_values() -> Mapping[str, Any]:
-    """Return the values of the guide for two sockets, with the first core of each of this machine's sockets reserved."""
-    values = yaml.safe_load(fenced(ROOT / "docs/guides/memory.md", "yaml")[0])["config"]
+    """Return the chart's values for two sockets, with the first core of each of this machine's sockets reserved."""
+    values = yaml.safe_load((ROOT / "charts/pinfold/values-two-sockets.yaml").read_text())["config"]
     return {**values, "reservedSystemCPUs": "0,32,16,48"}
 
 

@@ -22,7 +22,6 @@ from pinfold.startup.kubelet_devices import upstream_socket
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT
 from tests.chart.helm import helm_with_cluster, objects_by_name
 from tests.chart.rendering import config, host_path, pod, rendered
-from tests.docs.pages import fenced
 from tests.e2e import packages
 
 __all__ = ["rendered"]  # a fixture
@@ -151,9 +150,9 @@ def test_policies_precede_the_permissions_and_do_not_depend_on_the_features(rend
         assert full[f"{kind}/pinfold-cleanup-own-node"]["metadata"]["annotations"]["helm.sh/hook-weight"] == "-1"
 
 
-def test_values_for_an_autoscaler_add_spreading_and_eviction_to_the_defaults_and_to_the_guide(rendered):
-    guide = yaml.safe_load(fenced(ROOT / "docs/guides/memory.md", "yaml")[0])
-    for values in {}, guide:
+def test_values_for_an_autoscaler_add_spreading_and_eviction_to_the_defaults_and_to_two_sockets(rendered):
+    two_sockets = yaml.safe_load((CHART / "values-two-sockets.yaml").read_text())
+    for values in {}, two_sockets:
         before = config(rendered(values))
         after = config(rendered(values, f"--values={CHART}/values-autoscaler.yaml"))
         assert (before.enforcement.eviction, after.enforcement.eviction.resizes) == (None, "always")

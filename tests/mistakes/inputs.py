@@ -57,7 +57,7 @@ def written_files() -> tuple[tuple[str, str], ...]:
 def _read_files() -> list[list[dict[str, Any]]]:
     """Return the YAML mappings of each file or block in the guides, and of each example."""
     texts = [text for _, text in written_files()]
-    texts += [path.read_text() for path in EXAMPLES]
+    texts += [path.read_text() for path in (*EXAMPLES, ROOT / "charts/pinfold/values-two-sockets.yaml")]
     texts += [block for page in PAGES for block in fenced(page, "yaml")]
     return [[document for document in parse(text) if isinstance(document, dict)] for text in texts]
 

@@ -21,6 +21,7 @@ ATTACHMENTS = {
     "pod-level.yaml": "examples/pod-level/pods.yaml",
     "values.yaml": "charts/pinfold/values.yaml",
     "values-autoscaler.yaml": "charts/pinfold/values-autoscaler.yaml",
+    "values-two-sockets.yaml": "charts/pinfold/values-two-sockets.yaml",
     "node_v1.proto": "agent/pinfold/proto/node_v1.proto",
     "podresources_v1.proto": "agent/pinfold/proto/podresources_v1.proto",
     "queues_v1.proto": "agent/pinfold/proto/queues_v1.proto",

@@ -20,7 +20,10 @@ _NETWORK = re.compile(r"rdma|gpudirect|infiniband|(?<![a-z.])(roce|nics?|net|net
 
 @lru_cache(maxsize=256)
 def is_accelerator(name: str) -> bool:
-    """Return whether a device plugin's resource name, or a DRA driver's name, is that of GPUs or similar devices."""
+    """Return whether a device plugin's resource name, or a DRA driver's name, is that of GPUs or similar devices.
+
+    `nvidia.com/gpu`, `google.com/tpu`, `nvidia.com/mig-1g.10gb` and `nvidia.com/A100` count, and `rdma/gpu0` does not.
+    """
     return bool(_ACCELERATOR.search(name.lower())) and not _NETWORK.search(name.lower())
 
 

@@ -2,6 +2,12 @@
 
 There is no second allocator. The usual one runs with a CPU manager that treats all other CPUs as reserved and, for whole cores,
 has `full-pcpus-only`. For one L3 cache or NUMA node, it runs once for each until the pod fits.
+
+If an L3 cache spans sockets, as in some virtual machines, each socket counts as one cache. `one-numa-node` takes the node
+with most of the pod's GPUs among those with room, or else the fullest; pinned memory still follows the topology policy.
+
+If one thread of a whole core goes offline, the pod keeps the other, and a repair replaces the core if one is free. If a thread of
+its core comes online later, the pod is degraded until a repair.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Watches pinned memory: full NUMA nodes, OOM kills below a limit, and containers that may use all NUMA nodes.
 
 The findings are problems that affect neither readiness nor admission. Without pinned memory, nothing is read.
+
+On cgroup v2, an OOM kill below a pinned pod's limit is a problem for an hour, and names the NUMA node. The kernel may kill an
+unpinned process instead, which only its own log shows.
 """
 
 from __future__ import annotations

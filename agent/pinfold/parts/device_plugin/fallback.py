@@ -1,4 +1,16 @@
-"""The list that replaces an outdated one. A strict kubelet would otherwise reject pod after pod for CPUs that are free by now."""
+"""The list that replaces an outdated one. A strict kubelet would otherwise reject pod after pod for CPUs that are free by now.
+
+The fallback is served:
+
+* while no agent runs, and until a new one knows the pods and their devices;
+* from one second after the agent has frozen, or about two after its reconcile loop has stalled, until up to ten after it has
+  resumed;
+* while a pod source is unreachable, or the agent cannot save its decisions.
+
+Under `restricted`, a pod that has shrunk can count with its original size. The kubelet learns about freed CPUs only from the
+agent, so it can still reject a pod that directly follows the forced deletion of a pod without tokens, or that follows the end
+of any such pod in the first second of a freeze.
+"""
 
 from __future__ import annotations
 

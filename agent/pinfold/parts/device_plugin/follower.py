@@ -62,7 +62,7 @@ class AgentFollower:
             log_event(_log, logging.WARNING, text, file=path, error=error)
             return
         if devices.devices:
-            self._server.publish(build_fallback(devices, ""))  # 0.5.0 saved the list itself
+            self._server.publish(build_fallback(devices, ""))  # the saved file may hold the list itself
 
     def list_jobs(self) -> list[Coroutine[None, None, None]]:
         """Return the coroutines to run. None of them ends."""

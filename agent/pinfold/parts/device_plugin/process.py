@@ -1,4 +1,14 @@
-"""The device plugin process. It stays registered with the kubelet, answers `Allocate`, and passes on the agent's lists."""
+"""The device plugin process. It stays registered with the kubelet, answers `Allocate`, and passes on the agent's lists.
+
+It reads no pod, and writes no cgroup. It registers again after a restart of the kubelet, also without an agent.
+
+* When it is stopped, it hands over to its successor or to the agent. It waits for one of them for up to `--stop-timeout`,
+  which is 110 s in the chart and 10 s under systemd. From 1.36, the kubelet can reject a pod in the instant in which it
+  closes its old connections.
+* If it freezes, the next pod with tokens blocks the kubelet, which calls plugins without a timeout. The kernel kills the
+  process after `FROZEN_SECONDS`. The agent takes over, but the pods that have been waiting can be rejected.
+* If the agent is down too, the kubelet rejects new pods until it has updated the Node, for up to ten seconds.
+"""
 
 from __future__ import annotations
 

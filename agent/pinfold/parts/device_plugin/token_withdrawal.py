@@ -4,6 +4,9 @@ That happens only while no plugin process is running. The kubelet rejects such p
 gone, but it updates the Node only every ten seconds. So the agent sets the Node's allocatable amount to 0 itself, while the
 kubelet still admits the pods that are on their way. Each update by the kubelet restores the amount, so the plugin stops shortly
 after one of them.
+
+The agent waits for up to 14 s. New pods then stay pending until ten seconds after the next plugin has started, but a pod with
+`nodeName` is rejected.
 """
 
 from __future__ import annotations

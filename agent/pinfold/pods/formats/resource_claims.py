@@ -1,4 +1,9 @@
-"""Decodes a pod's references to ResourceClaims, the claims' devices, and ResourceSlices. Each decoder raises FieldError."""
+"""Decodes a pod's references to ResourceClaims, the claims' devices, and ResourceSlices. Each decoder raises FieldError.
+
+A device's NUMA node comes from the first attribute that leads to a node with CPUs: `_NUMA_ATTRIBUTES`, whose value is a
+number, a list of numbers or a string, and then `_PCI_ATTRIBUTES`, which are looked up in sysfs. Names match in any domain,
+and the standard domain comes first. Intel's Gaudi driver has only `pcieRoot`.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ A pod without devices gets the other order if that aligns it better.
 
 A pod with devices always tries that order first. If its app container went beside its devices after the init container, the pod
 would hold both allocations, which can be twice its request.
+
+The other order needs a topology policy other than `none`. In it, the NUMA nodes with room for the pod's peak request win a tie.
+The pod holds only that request, so a strict policy rejects it if an init container would have to reuse CPUs on two NUMA nodes.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The pod is allocated its CPUs and memory as a whole. Containers with an integer CPU request and requests equal to
 limits get exclusive CPUs from that allocation. All others run on the remainder, the pod shared pool. A pod whose
 exclusive containers leave nothing for the others is rejected (`check_shared_pool`).
+
+An ordinary init container uses the pod's CPUs, except those of the sidecars that start before it.
+
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, AllocatePod; KEP-5526.
 """
 

@@ -3,6 +3,9 @@
 A pod's init container has 12 exclusive CPUs, and its app container requests 12500m. The pod keeps those 12, because the init
 container may run again. The scheduler counts only the larger request, so the shared pool alone can be too small for the app
 container. That container therefore runs on the shared pool and on the 12 CPUs.
+
+Its CFS quota still applies. Earlier sidecars, other init containers, debug containers and other pods do not get those CPUs, and
+isolated CPUs are never shared.
 """
 
 from __future__ import annotations

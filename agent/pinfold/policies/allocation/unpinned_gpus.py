@@ -1,4 +1,10 @@
-"""The containers that have GPUs and run in the shared pool. They are never confined, but pinned pods leave them room."""
+"""The containers that have GPUs and run in the shared pool. They are never confined, but pinned pods leave them room.
+
+A Burstable pod requests 10 CPUs, and has a GPU on NUMA node 1. Admissions, resizes and repairs of the kubelet's pinned pods
+leave 10 CPUs of node 1 in the shared pool, if they have an equally good choice. While no CPU is left there, the Burstable pod
+is misaligned. A pod's pinned containers leave the same room for its own unpinned ones, except in scope `pod`, which aligns
+them with all its GPUs.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,18 @@
 The kernel does not balance threads across isolated CPUs, so they are never in the shared pool, and a container gets
 either isolated or ordinary CPUs. `CPUManager.ordinary_and_isolated_pools` returns these two pools, which the code also
 calls *kinds*. The order of preference is that of nri-plugins' topology-aware policy.
+
+The isolated CPUs are those of /sys/devices/system/cpu/isolated. They count as allocatable, but reports count only the kind
+with more free CPUs as available on a NUMA node.
+
+* The topology policy aligns only CPUs of the chosen kind. `best-effort` keeps that kind even if the other would be better
+  aligned.
+* A pod-level allocation has one kind, which depends on its size and on its containers' annotations.
+* An init container's CPUs are reused only by containers of the same kind, so a pod can hold more CPUs than the scheduler counts.
+* With `full-pcpus-only`, a core with threads of both kinds is never allocated.
+* A reservation by quantity takes ordinary CPUs. If all others are isolated, the reserved CPUs are the whole shared pool.
+* `state.confirmNewCPUs` does not apply to isolated CPUs.
+* Isolated CPUs return to the shared pool on a released node, and in checkpoints that are exported for a kubelet.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The kubelet's selection order takes the smallest cores first, and can end on part of a larger core. Finding an exact
 combination is a subset-sum problem. Cores of one size are interchangeable, so the search only counts cores by size.
+
+Such cores occur on hybrid processors, and when SMT siblings are offline. With `full-pcpus-only`, a container is admitted or
+resized if whole free cores add up to its request, on NUMA nodes that the topology policy accepts.
 """
 
 from __future__ import annotations

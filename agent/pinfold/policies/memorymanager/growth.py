@@ -2,6 +2,10 @@
 
 The bytes and nodes of the initial allocation are never removed (KEP-5554). Everything else follows the admission
 rules for free memory, node groups and hint extension (kubelet cm/memorymanager/policy_static.go).
+
+A container with a NIC grows from 8 to 36 CPUs, and its memory follows them onto a second NUMA node. Back at 8 CPUs, the
+memory returns to its first node. It stays on both if the container started on both, if its remaining CPUs are on the second
+node, or if another pod has joined the group. Without devices, memory gets a further node only if it needs the room.
 """
 
 from __future__ import annotations

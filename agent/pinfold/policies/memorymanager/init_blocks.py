@@ -3,6 +3,11 @@
 The caller removes the init containers' blocks, resizes the other containers if necessary, and adds each init container again.
 An init container has a block on every set of NUMA nodes whose memory it needs, even if it only reuses that memory and the block
 is empty. Its `cpuset.mems` therefore always covers its request.
+
+In scope `container`, an init container can be on another NUMA node than the later containers. The pod holds both allocations
+until the init container has finished, and its peak request afterwards. The init container's whole limit counts against each
+of its nodes (overflow.py), so the pods on a node without room for that are not confined. Scope `pod` avoids this under any
+policy but `none`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,12 @@ that was granted more than it is allocated therefore gets all nodes.
 The kernel takes pages from the node on which a thread happens to run. So the whole limit of a Guaranteed container that is not
 confined counts against every NUMA node. The containers on a node that cannot hold that get all nodes too, and count likewise.
 A pod that was deleted by force and has given up its allocation is not confined, and counts until it has stopped.
+
+If a pod-level allocation is too small, all containers of the pod get all nodes. With `enforcement.nri` and the `cgroup`
+backend, the neighbors of an unconfined pod get all nodes before it starts. Otherwise they stay confined until its status says
+that it runs.
+
+A container without a limit counts with the pod's limit, and a Kubernetes pod counts from its start.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ rest of the pod's limit. No cgroup contains only them, so each may use the whole
 Their limits are then lowered. Each keeps a minimum, and only those minimums let a steady load exceed the pod's limit for long.
 
 All amounts are millicores. `exclusive` names the containers that have exclusive CPUs.
+
+Ordinary init containers and debug containers keep the kubelet's quota, and debug containers are not counted. A sandboxed pod is
+marked like any other, but keeps its own quota.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Resizes a pod-level allocation (KEP-5526): first the pod's CPUs and memory, then each container's part of them."""
+"""Resizes a pod-level allocation (KEP-5526): first the pod's CPUs and memory, then each container's part of them.
+
+A container that keeps its size keeps its exclusive CPUs, but the pod shared pool can move. If CPUs move between the
+containers of a pod with devices, the pod can exchange CPUs with the node, even with an unchanged total.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 The scheduler chooses such devices without knowing where CPUs are free, so they never keep a pod from getting its allocation.
 Each attempt is an ordinary admission with other `PodDevices`. The decision log stores those of the attempt that counts.
+
+Under a strict policy, a pod is admitted beside its devices only if all its containers fit beside theirs. A device from a
+device plugin takes precedence over a claimed one. Aligned pods use other NUMA nodes than they would without their claims,
+which can change which later pod finds no room.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 A pod's allocation is released only when its source no longer reports the pod and its containers have stopped. Pods
 keep their allocations while their source is unreachable.
+
+The exception is a pod that was deleted by force, and whose allocation another pod or a resize needs. It moves to the shared
+pool at once, gets its CFS quota back, and is omitted from PodResources, the gRPC API, the reports and the queues. If the
+agent was down for the whole deletion, the pod keeps its allocation until it has stopped.
+
+A node's last pod can keep its CPUs if it is deleted while the agent or the kubelet restarts. They are released when the API
+server confirms the deletion, or the next pod arrives.
 """
 
 from __future__ import annotations

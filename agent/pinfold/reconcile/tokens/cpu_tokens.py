@@ -9,6 +9,8 @@ free CPUs, and the kubelet counts the others for no hint. Two things depend on a
 * The kubelet crashes if an ID disappears while it assigns that ID (cm/devicemanager, allocateContainerResources).
 * A scheduler preempts only if the victims' requests make room, and pinned pods without devices request no tokens. So there
   are more tokens than pods can request, and schedulers decide by `cpu`.
+
+A ResourceQuota ignores the tokens unless it names their resource.
 """
 
 from __future__ import annotations

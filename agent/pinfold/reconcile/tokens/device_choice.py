@@ -3,6 +3,10 @@
 With a topology policy, the kubelet merges the hints of the free devices, and takes devices from the resulting NUMA nodes. Its
 choice within those nodes is arbitrary, and so is its whole choice under the policy none. Every possible choice is then tried.
 Later containers first reuse the devices of an init container, so those decide their NUMA nodes.
+
+The kubelet does not report an init container's devices that no later container reuses, so predictions count them as free.
+Neither they nor devices without a NUMA node affect the allocation.
+
 Source: kubelet cm/devicemanager, generateDeviceTopologyHints and devicesToAllocate.
 """
 

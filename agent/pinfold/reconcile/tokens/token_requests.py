@@ -1,4 +1,10 @@
-"""Finds the pinned pods with devices that request no CPU tokens, and why the chart's admission policy has added none."""
+"""Finds the pinned pods with devices that request no CPU tokens, and why the chart's admission policy has added none.
+
+The policy leaves a request that the pod's author wrote unchanged, and corrects its own if a webhook changes the pod.
+Kubernetes 1.37 completes `spec.resources` only after the policy has run. A pod without limits there gets no tokens, and one
+without requests gets them even if it becomes Burstable. A pod with an ignored resource still gets tokens if it also has a
+device.
+"""
 
 from __future__ import annotations
 

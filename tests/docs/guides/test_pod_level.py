@@ -11,10 +11,12 @@ import yaml
 
 from pinfold.commands.cli import main
 from pinfold.commands.run.directory import copy_sample_machine
-from tests.docs.pages import ROOT, fenced
+from tests.docs.local_guides import local_blocks
+from tests.docs.pages import ROOT
 from tests.harness.agents import TWO_SOCKETS, running
+from tests.systemd.document import matches
 
-PAGE, EXAMPLES = ROOT / "docs/guides/pod-level.md", ROOT / "examples/pod-level"
+EXAMPLES = ROOT / "examples/pod-level"
 # The CPUs of each container of the example, by scope.
 SCOPES = {
     "pod": {"metrics": "3,19", "server": "1-2,17-18", "backup": "3,19", "decoder": "4-5,20-21", "encoder": "4-5,20-21"},
@@ -33,12 +35,12 @@ def test_commands_print_what_the_page_shows_without_a_checkout(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     copy_sample_machine(Path("try"))
-    (commands,), (shown, _) = fenced(PAGE, "sh"), fenced(PAGE, "text")
-    (*save, _, file), explain = map(shlex.split, commands.replace("\\\n", "").splitlines())
+    (block,) = local_blocks("pod-level.md")
+    (*save, _, file), explain = map(shlex.split, block.text.replace("\\\n", "").splitlines())
     Path(file).write_text(run(capsys, *save[1:])[1])
     status, out = run(capsys, *explain[1:])
     assert status == 0
-    assert [part for part in shown.split("...\n") if part not in out] == []
+    assert matches(block.output, out), out
     assert "pod-level allocation: on" in run(capsys, "config", "check", *explain[3:])[1]
     assert (
         "pod-level allocation: off"

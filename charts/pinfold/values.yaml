@@ -1,18 +1,22 @@
 # Objects have fixed names, so a cluster has one release. Helm merges maps with these defaults; set a key to null to remove it.
+# A key with nothing after it is null too. The notes list the removed defaults, and sections that the chart needs cannot be removed.
+# IPv6 and dual-stack clusters need no values; a cluster with only IPv6 is untested.
 
 image:
   repository: localhost/pinfold
-  tag: "" # defaults to the chart's appVersion; the tag of an earlier release is rejected
+  tag: "" # defaults to the chart's appVersion; the tag of an earlier release is rejected, so clear it with --set image.tag=""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
 # The nodes that pinfold manages. null selects all nodes.
 nodeSelector:
   pinfold/enabled: "true"
+# For the agent and the cleanup. The default tolerates every taint.
 tolerations:
   - operator: Exists
 
 # A preset for `paths`: containerd (kubeadm, kind, EKS, GKE, AKS), crio, k3s, rke2, k0s or microk8s.
+# containerd uses /run/containerd/containerd.sock and crio uses /run/crio/crio.sock, both with /var/lib/kubelet.
 distribution: containerd
 # Paths on the node. Empty values are taken from the preset.
 paths:
@@ -46,7 +50,7 @@ config:
   reports:
     kubernetes: # for schedulers and `kubectl pinfold`
       events: true
-      nodeResourceTopology: true
+      nodeResourceTopology: true # set it to false if another exporter writes these objects
       placementAnnotations: true
       unplacedAnnotations: true
       status: true # needs nodeResourceTopology
@@ -57,7 +61,8 @@ config:
     port: 9560
 
 # The agent requests nothing, and sets its own CPU weight. On a full node, pending pods would take a request while the
-# agent is replaced, and the new agent would preempt a workload.
+# agent is replaced, and the new agent would preempt a workload. Until the agent has raised its weight to that of one CPU,
+# it has the lowest weight. If the namespace requires requests or a CPU limit, the cleanup and the migration get these too.
 resources:
   requests:
     cpu: "0"
@@ -76,9 +81,13 @@ pools: {}
 #      topologyManagerPolicy: single-numa-node
 
 rollout:
-  maxUnavailable: 1 # an invalid configuration affects at most this many ready nodes per pool
+  # An invalid configuration affects at most this many ready nodes per pool. `helm upgrade` adds the number of nodes that are
+  # not ready, unless this is a percentage.
+  maxUnavailable: 1
   minReadySeconds: 5
   # Fail before anything changes if the namespace's LimitRanges, ResourceQuotas or Pod Security level would reject the agent.
+  # The check needs `list` on LimitRanges, ResourceQuotas and Nodes, and `get` on the namespace. It runs one short pod to learn
+  # whether a namespace is exempt from its Pod Security label. An upgrade that replaces no agent only warns.
   checkAdmission: true
 
 # The NodeResourceTopology CRD is created unless the cluster has it, and is never deleted. Tools that use `helm template`,
@@ -86,6 +95,8 @@ rollout:
 crd:
   create: true
 
+# This class keeps the kubelet from evicting the agent and the device plugin, and gives them the OOM score adjustment -997.
+# With another class, they are among the first processes that the kernel kills when memory runs out.
 priorityClassName: system-node-critical
 podLabels: {}
 podAnnotations: {}
@@ -114,6 +125,8 @@ migration:
 
 # Makes containers with exclusive CPUs or pinned memory wait for the agent, so that they start pinned after a reboot. An admission
 # policy annotates new pods, and the runtime's validator enforces that (containerd 2.2, CRI-O 1.34); see `pinfold docs kubernetes`.
+# The exclusive CPUs are also written to the container's spec, in case the agent crashes just before the start. The runtime applies
+# that cpuset again in every resize, even after pinfold is removed.
 requiredPlugin:
   enabled: false
 
@@ -202,12 +215,17 @@ monitoring:
     labels:
       grafana_dashboard: "1"
 
-# `helm uninstall` unpins all containers, and removes pinfold's state and reports.
+# `helm uninstall` unpins all containers, and removes pinfold's state and reports. It needs quota for one more pod on each node,
+# and a place and quota for the pod pinfold-cleanup. If that pod cannot start, the agents keep running; remove the cause and repeat.
+# The cleanup's pods go before other pending pods, but preempt nothing. With Argo CD or `helm template`, the cleanup runs after the
+# deletion, so it cannot be repeated, and it never has requests.
 cleanup:
   enabled: true
   allNodes: false # ignore nodeSelector, to include nodes that were selected earlier; those nodes need the image
   timeoutSeconds: 240 # keep it below Helm's --timeout
-  # More tolerations for the pod that waits for the cleanup of all nodes. It also has the agent's, but avoids nodes that are down.
+  # More tolerations for the pod that waits for the cleanup of all nodes. It also has the agent's, but avoids nodes that are down:
+  # it tolerates only the NoExecute taints that a node had at the last install or upgrade, or whose keys are listed.
+  # With Argo CD or `helm template`, list all NoExecute taints of the agents' nodes here.
   tolerations:
     - {key: node-role.kubernetes.io/control-plane, operator: Exists}
     - {key: node.kubernetes.io/unschedulable, operator: Exists}

@@ -1,7 +1,11 @@
 {{- /* A DaemonSet deletes a pod before it creates the replacement, so a rejection must be found before the DaemonSet changes. */}}
 {{- $verdict := include "pinfold.admission" . | fromJson }}
 {{- with $verdict.errors }}
-  {{- $advice := "Nothing was changed. Change these objects, or the value `resources`; see `pinfold docs helm`. To skip this check, set rollout.checkAdmission=false" }}
+  {{- $advice := join "\n" (list
+    "Nothing was changed. Change these objects, or the value `resources`; see `pinfold docs helm`."
+    "For a LimitRange's min or maxLimitRequestRatio, use another namespace or set resources.requests; a rollout can then preempt a workload."
+    "For a LimitRange's max or a ResourceQuota on limits, set resources.limits, or exclude the agent's priority class with the quota's scopeSelector."
+    "Raise a ResourceQuota that is used up. To skip this check, set rollout.checkAdmission=false") }}
   {{- fail (printf "namespace %s would reject the agent's pods:%s\n%s" $.Release.Namespace (trim . | nindent 2) $advice) }}
 {{- end }}
 {{- if and $verdict.createsPods (ne (include "pinfold.policies" . | fromJson).podSecurity "privileged") }}

@@ -4,7 +4,10 @@
 {{- if not $version }}
   {{- fail "requiredPlugin.enabled needs MutatingAdmissionPolicy, which this cluster does not serve: set it to false, and annotate the pods yourself (see `pinfold docs helm`). With `helm template`, pass --api-versions admissionregistration.k8s.io/v1/MutatingAdmissionPolicy" }}
 {{- end }}
-{{- /* A new pod has no node yet, so what any pool pins counts. */}}
+{{- /*
+A new pod has no node yet, so what any pool pins counts. The annotation has no effect where the validator is off. The validator reads
+only a container's most specific annotation, so this one hides a list for the whole pod that a webhook adds later.
+*/}}
 {{- $pins := dict "cpus" false "memory" false "pods" false }}
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
   {{- if not (kindIs "map" $pool.config.enforcement.nri) }}

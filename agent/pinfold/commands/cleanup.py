@@ -1,4 +1,11 @@
-"""`pinfold cleanup`: the commands that the chart's cleanup pods run after pinfold is uninstalled from a cluster."""
+"""`pinfold cleanup`: the commands that the chart's cleanup pods run after pinfold is uninstalled from a cluster.
+
+The state directory keeps the decision log, any backups, and `report_epoch`, so that a later installation's reports have a
+higher epoch even if the clock is set back.
+
+Helm 3.17 shows only the first 3,500 characters of the warnings, and later versions show that much for each node. With a
+wrong `distribution`, the cleanup finishes, but cannot update the containers, and names the pods to restart.
+"""
 
 from __future__ import annotations
 

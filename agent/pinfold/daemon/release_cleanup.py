@@ -1,4 +1,9 @@
-"""The last step of each way out of a node: `release` with or without an agent, `uninstall`, `cleanup node` and the rollback."""
+"""The last step of each way out of a node: `release` with or without an agent, `uninstall`, `cleanup node` and the rollback.
+
+It also removes pinfold's annotations from the node's pods if no agent will correct them: without a running agent, or when a
+released agent stops. If the API server cannot be reached, a warning has the command for that. Until someone runs it,
+`kubectl pinfold wait` takes the pods for pinned.
+"""
 
 from __future__ import annotations
 

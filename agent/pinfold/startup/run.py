@@ -607,7 +607,10 @@ def build_start_gate(
 
 
 def _start_passive_plugin(config: Config, stack: ExitStack) -> None:
-    """Register with NRI, so that the runtime starts the containers that require pinfold."""
+    """Register with NRI, so that the runtime starts the containers that require pinfold.
+
+    An agent that has found a newer release's state does not register, because nothing would pin those containers.
+    """
     from pinfold.daemon.gate.nri_connection import PassivePlugin
     from pinfold.enforcement.runtime.nri import NRIClient
 

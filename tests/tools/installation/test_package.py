@@ -137,7 +137,7 @@ def test_agent_that_does_not_start_is_reported_without_an_error(host: FakeHost) 
     assert host.files()[CONFIG] == "cpuManagerPolicie: static\n"
 
 
-@pytest.mark.parametrize(("policy", "page", "own"), [("none", "kubelet", "static"), ("static", "migration", "none")])
+@pytest.mark.parametrize(("policy", "page", "own"), [("none", "kubernetes", "static"), ("static", "migration", "none")])
 def test_beside_a_kubelet_the_agent_sees_no_pods_and_the_next_step_is_named(
     host: FakeHost, policy: str, page: str, own: str
 ) -> None:

@@ -1,6 +1,13 @@
 """Reports the containers whose programs have seen other CPUs than they have now, and restarts some of them.
 
 Such a container has started before its cpuset was applied, or has lost CPUs to which its threads were bound.
+
+Until it is pinned, a container of a Guaranteed pod can run on the exclusive CPUs of other pods. Burstable and BestEffort
+pods can do so only after a reboot. The mark of an init container stays until its pod is recreated, because later containers
+may use its results. Any other container that exits before the agent sees it running is not reported.
+
+A restart needs a connection to NRI. Containers, including sidecars, are stopped one at a time, with their stop signal and
+the pod's grace period. By default, none is restarted when pinfold is first installed.
 """
 
 from __future__ import annotations

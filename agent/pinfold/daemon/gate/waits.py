@@ -3,6 +3,17 @@
 The gate waits for the reconcile loop as long as it may (`nri.waitSeconds`), and then always writes the container from the latest
 snapshot. The loop saves the allocation, moves the neighbors, and writes the pod's cgroup. If it is late or fails, the container
 still gets its own CPUs, or the shared pool if no allocation is saved.
+
+The creation and the start each have that time. When it is over, a warning names the cause:
+
+* If the allocation is saved but the neighbors have not left its CPUs, the container starts pinned, and shares the CPUs until
+  they are moved (`pinfold_starts_before_neighbors_total`).
+* If no allocation is saved, it starts in the shared pool, unless its pod waits when it is unplaced (`PinfoldStartsMissed`).
+* If the write to its cgroup fails or hangs, it starts unpinned (`PinfoldStartsMissed`).
+
+With the backend `cri`, a container does not wait for its neighbors, and one without an allocation is not confined to the
+shared pool. A container that restarts for a resize counts as started unpinned if the pod's status does not show the new
+size in time.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 While the kubelet pins, the agent's allocations are a preview. The kubelet has chosen other CPUs, and a pod that does not fit
 in the preview may well be pinned. So the outputs get a node on which pinfold has allocated nothing and has marked no pod.
 Only a reader that asks for `NodeView.with_preview` sees more.
+
+The agent saves nothing, writes no Event and logs no decision, and `kubectl pinfold pods` shows a pod that could be pinned
+as `Unknown`. It still registers with NRI, so that containers that require pinfold can start. The mode counts as a problem,
+which reveals a kubelet policy that was turned on by mistake. A migration imports the kubelet's allocations, not the
+preview.
 """
 
 from __future__ import annotations

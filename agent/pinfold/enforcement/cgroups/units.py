@@ -7,6 +7,18 @@
 - A cgroup that systemd does not manage is written directly.
 
 If a setting cannot be stored, it is still written directly. A daemon-reload would revert it, so the agent warns meanwhile.
+
+Storing needs cgroup v2 and systemd 244 or later. In the kubelet's cgroups, pinfold changes only the cpuset, the CFS quota,
+and the memory limits during a decrease.
+
+In an in-place resize, the runtime makes systemd rewrite the container's cgroup, possibly with an older or empty cpuset.
+With NRI, the agent prevents that in a pinned pod, and repairs other containers at once. Without NRI, it repairs them when
+it sees the resize, or in the next period.
+
+The agent never reloads systemd. `pinfold pin`, `unpin`, `uninstall` and the installers do. They restore `memory.oom.group`,
+which a reload clears in every container, but cannot restore devices that a hook has granted, such as NVIDIA's prestart hook
+or KubeVirt's volume hotplug. Devices from CDI, or from a device plugin that lists them, survive a reload.
+NVIDIA's GPU Operator uses CDI by default since version 25.10.
 """
 
 from __future__ import annotations

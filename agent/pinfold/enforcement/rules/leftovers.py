@@ -2,6 +2,19 @@
 
 The runtime keeps a cpuset in the container's spec, and systemd in the properties that it has loaded. Both apply theirs in each
 update of the container, such as a resize. Only another update replaces them.
+
+A release, an uninstall and a rollback therefore update each container that a stored cpuset would confine, through
+`enforcement.runtimeEndpoint` or else the kubelet's runtime socket. If an update fails, or is omitted because it could
+revoke devices from hooks, a warning names the pod and the operation still succeeds. A rollback to the static CPU policy
+omits no update, because that kubelet updates every container when it starts. A device that was hot-plugged since the last
+resize or daemon-reload cannot be detected, so the update revokes it.
+
+A release keeps a CPU limit that the kubelet has changed since the agent stopped. If a pinned pod's limit was lowered
+meanwhile, the pod can keep the higher quota until its next resize. During a resize that the kubelet has not applied, a
+container gets the higher of its two limits.
+
+An agent that merely stops leaves the stored cpusets. A resize can then return a container to earlier CPUs or NUMA nodes,
+and on cgroup v1 a decrease can fail with EINVAL, for which the Vertical Pod Autoscaler can evict the pod.
 """
 
 from __future__ import annotations

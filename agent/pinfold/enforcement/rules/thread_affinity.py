@@ -6,6 +6,17 @@ none. After a resize to CPUs 4-11, NumPy would stay on 4-7. pinfold therefore *r
 
 Before Linux 6.2, each change of a cpuset gives every thread the whole cpuset instead, so a bound thread must be bound again.
 
+hwloc, Open MPI and .NET make the same request as NumPy. After a resize, a repair or a late start:
+
+| the thread had | it gets |
+| --- | --- |
+| all CPUs of the container, or any CPUs of the shared pool | all new CPUs |
+| some of the exclusive CPUs | those that the container keeps, or all new CPUs if none remain |
+| some of the new CPUs, in a Kubernetes container that started unpinned | the same CPUs |
+
+A thread that is bound to a container's only CPU looks like an unbound one. Setting an affinity needs CAP_SYS_NICE; without
+it, the container is `not applied` while a thread lacks its CPUs.
+
 Source: sched_setaffinity(2); `user_cpus_ptr` in kernel/sched/syscalls.c.
 """
 

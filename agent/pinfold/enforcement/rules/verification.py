@@ -2,6 +2,13 @@
 
 The check reads the cgroup that actually contains the container's tasks. If the tasks are not found, the allocation
 is never reported as `applied`.
+
+Missing tasks make a container `unknown` at first, because it may have just exited, and `not applied` after a full period.
+With the backend `none` or in observe-only mode, every result is `unknown`. On a released node, a container with an
+exclusive allocation is `not applied`. Readiness ignores the results, so that one unusual pod cannot stop a rollout.
+
+A program that binds its threads to fewer CPUs than it has is detected only in a pod of `pinfold pin`. An affinity that a
+container inherits from systemd is detected in any pod. On cgroup v1, the check needs the host's PID namespace.
 """
 
 from __future__ import annotations

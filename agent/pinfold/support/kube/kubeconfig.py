@@ -2,6 +2,9 @@
 
 The rules are client-go's: inline data takes precedence over a file, and relative paths, including an `exec` command that
 contains a slash, are relative to the kubeconfig. Source: k8s.io/client-go/tools/clientcmd and its api/v1/types.go.
+
+`exec` plugins, `tls-server-name`, `proxy-url` and impersonation work as with kubectl. Only `auth-provider` is not
+supported.
 """
 
 from __future__ import annotations

@@ -1,6 +1,13 @@
 """Sets up the agent after the Debian package is unpacked: `python -m pinfold.tools.installation.package [PREVIOUS_VERSION]`.
 
 debian/postinst runs this module. It reports a problem instead of failing, because the package is installed by then.
+
+An upgrade restarts only pinfold's own units, and never changes /etc/pinfold; the new default configuration is in
+/usr/share/pinfold. A masked unit is not restarted, and a disabled one only if it is running.
+
+The package takes over an installation in /opt/pinfold. Its unit, sysusers and tmpfiles files in /etc are deleted unless
+they were edited, and drop-ins stay. /opt/pinfold/bin/pinfold becomes a link to /usr/bin/pinfold, so units that use it or
+/usr/local/bin/pinfold keep working. The rest of /opt/pinfold stays until the package is removed.
 """
 
 from __future__ import annotations
@@ -72,7 +79,7 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     elif is_valid and config.devicePlugin is not None:
         yield f"Run `systemctl enable --now {PLUGIN_UNIT}`, so that a failure of the agent cannot fail pods with devices."
     if is_valid and kubelet.is_present and not config.sources.has_kubelet_source:
-        page = "migration" if _pins(kubelet) else "kubelet"
+        page = "migration" if _pins(kubelet) else "kubernetes"
         yield f"This is a Kubernetes node. pinfold changes no container until you configure it; see `pinfold docs {page}`."
         yield "To use the Helm chart here instead, run `apt purge pinfold` first."
 

@@ -2,6 +2,9 @@
 
 The agent is stopped first, so that a running, a hung and a stopped agent are all removed in the same way. Each step can be
 repeated. A step that fails does not prevent the others, but the state and the program are then kept for another attempt.
+
+Running workloads lose pinfold's limits at once, and leave its slices at their next restart. An empty slice can remain until
+the next reboot. Other services get all CPUs back. The offline bundle's uninstall.sh runs these steps too.
 """
 
 from __future__ import annotations

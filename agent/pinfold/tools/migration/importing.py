@@ -1,4 +1,11 @@
-"""Imports the kubelet's checkpoints into pinfold's state, and replaces them. An interrupted import can be repeated."""
+"""Imports the kubelet's checkpoints into pinfold's state, and replaces them. An interrupted import can be repeated.
+
+If one of the two checkpoints is missing, empty or has the policy none, the import takes the other, with a warning. With a
+static policy, the agent then adopts the remaining CPUs or memory from the running containers.
+
+The kubelet's policies, reservations, feature gates and runtime socket go to config.d/kubelet.yaml, except for the keys that
+pinfold's configuration already sets. `--plan` warns if the kubelet has another value for such a key.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 The kubelet admits every pod again. It allocates nothing for a container that has an entry in its checkpoints, and
 `pinfold.tools.migration.entries` gives one to each container. The checks in this module are those that remain.
+
+A pod with devices on several NUMA nodes, such as all eight GPUs, passes `restricted` if fewer nodes cannot have that many
+devices. Any other such pod passes only if the kubelet has already run with that policy. The migration container remembers
+the policy of the running kubelet. `checkpoint export`, and a container that starts while the kubelet is down, do not know
+it. They accept a configured `restricted`, unless the node has so many devices that fewer NUMA nodes must hold the pod's.
+
 Source: kubelet 1.36, cm/topologymanager/policy.go and lifecycle/predicate.go; up to 1.38, policy_static.go of the CPU and memory
 managers.
 """

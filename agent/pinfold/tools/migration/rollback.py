@@ -1,6 +1,24 @@
 """Derives the settings and the checkpoints with which a kubelet starts and keeps every running pod. Pure.
 
 `plan_rollback` begins with the settings that are wanted, and weakens one only if a pod or the machine needs that.
+
+| on the node | setting for the kubelet |
+| --- | --- |
+| a pod lacks CPUs, or is not aligned as the policy requires | `restricted`, else scope `container`, else `best-effort` |
+| before 1.37, a container requests part of a core, or more CPUs than are free | no `full-pcpus-only` |
+| a Guaranteed pod has `spec.resources` | `PodLevelResourceManagers: false` |
+| the requests do not fit beside the reservation, or a pod has a reserved CPU | a smaller or different reservation |
+| the shared pool is empty | no `strict-cpu-reservation` |
+| more than 8 NUMA nodes | `max-allowable-numa-nodes` |
+| more than 16 NUMA nodes with CPUs, or more than 8 before 1.31 | the topology policy `none` |
+| the kubelet is older than a policy option | not that option |
+| the NUMA node IDs have gaps | no `prefer-closest-numa-nodes` |
+| the cores differ in size | `reservedSystemCPUs` instead of a number |
+| `reservedSystemCPUs` beside a reserved cgroup | no such cgroup, also in `enforceNodeAllocatable` |
+
+From kubelet 1.38, a pod with `spec.resources` needs the gate off only if its allocation is incomplete or from another
+scope. Before 1.38, the gate is never proposed. The rollback fails if a memory reservation exceeds its NUMA node, or if no
+reservation is small enough for the running pods.
 """
 
 from __future__ import annotations

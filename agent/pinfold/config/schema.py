@@ -620,7 +620,7 @@ class EvictionSection(Section):
     """Eviction of unplaced pods (pods that run without the exclusive CPUs or memory that they requested).
 
     Pods are evicted through the API server of `sources.apiserver`. Only kubelet-managed pods can be evicted. See
-    `pinfold docs kubernetes`.
+    `pinfold docs resize`.
     """
 
     afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
@@ -630,7 +630,7 @@ class EvictionSection(Section):
     resizes: bool | Literal["always"] = False
     """Whether to also evict a pod whose increase waits, or that is split across NUMA nodes. A running pod is then evicted with
     `true` only if this node can pin its replacement now, and with `always` if it could when empty.
-    See `pinfold docs kubernetes`."""
+    See `pinfold docs resize`."""
 
 
 class NRISection(Section):

@@ -4,6 +4,13 @@ A resize waits if it is deferred, or if the kubelet has accepted it and the pod 
 has lost CPUs or memory waits in the same way. It reserves what is free on the NUMA nodes that it needs, up to the amount that
 it lacks, and nothing if it would not fit even without other pods. Reservations are computed from the state, and are never
 stored. They do not apply to other resizes, because two resizes could then block each other.
+
+Resizes that the kubelet has accepted reserve first, and then those of pods that have an allocation. Priority, and then the
+longest wait, break ties. A resize that needs a further NUMA node prefers one that no later pod has entered, and then the most
+free CPUs. A reservation does not keep new pods' memory off the NUMA nodes onto which pinned memory would have to grow.
+
+Suppose that the kubelet has deferred a resize of `db`, and has admitted `web`. If `web` fits nowhere else, it gets the CPUs that
+were set aside. Its request delays the resize anyway, so each pod would otherwise wait for the other.
 Source: KAI-Scheduler's design "In-Place Pod Resize Accounting and Queue Admission".
 """
 

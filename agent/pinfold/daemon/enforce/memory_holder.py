@@ -1,6 +1,21 @@
 """Lets the kubelet's memory decreases complete if only page cache is in their way (`pinfold.enforcement.rules.memory_holds`).
 
 The work has its own thread, because a write that reclaims can block, and because a held program must be watched closely.
+
+The earlier values are first saved in the file `memory_holds`. When a hold ends, those that the kubelet has not replaced are
+restored.
+
+| a hold ends when | it begins again |
+| --- | --- |
+| the kubelet applies the resize, or the pod gets another size | for the next decrease |
+| the program has allocated half of the room below the hold | after a second or more, if it fits |
+| the cache cannot be reclaimed, a container restarts, or systemd resets the cgroup | after a second or more, if it fits |
+| `HOLD_SECONDS` have passed | after `REPEAT_SECONDS` |
+| the agent stops, or the node is released (but not paused) | when an agent runs or resumes |
+
+The next agent, a release, an uninstall and a return to the kubelet's managers lift the holds of a killed agent. There is no
+hold with backend `none`, in observe-only mode, or on a read-only cgroup mount. With `enforcement.containersOnly`, the pod's
+cgroup is not held.
 """
 
 from __future__ import annotations

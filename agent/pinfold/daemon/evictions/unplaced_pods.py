@@ -1,6 +1,13 @@
 """Evicts Kubernetes pods that lack their exclusive resources, one at a time. Eviction is disabled by default.
 
 This module keeps the time and sends the requests. The rules are in `pinfold.explain.rules.eviction_decision`.
+
+Evictions are `intervalSeconds` apart, and start with the lowest priority. For a running pod, the interval begins when the last
+evicted one has terminated, so that its replacement can take its room first. A refusal delays only its own pod, twice as long each
+time, up to 64 intervals. An eviction with an unknown result counts as made.
+
+The timers are reset when the agent restarts, and while it is paused, is not ready, or cannot read a source. Each node counts
+only its own evictions, so a replacement on a node that has evicted none of its predecessors waits only `afterSeconds`.
 """
 
 from __future__ import annotations

@@ -5,6 +5,21 @@ would be below the usage. Until the status shows the result, either quota can be
 
 Outside a resize, pinfold enforces the kubelet's quota in every pass. A finite quota can be an outdated one that pinfold has
 restored, and the kubelet would never correct that.
+
+This applies to the pods that have or had exclusive CPUs:
+
+| the resize | a quota that stays | any other quota, or none, becomes |
+| --- | --- | --- |
+| is pending | any | the allocated limit |
+| is in progress, or has an error | from the allocated limit up to the actual one | the allocated limit |
+| is unfinished at a release | the larger limit, or any higher quota while it is pending | the larger limit |
+
+An increase therefore takes effect once the kubelet has accepted it, and so does a decrease that takes a container's exclusive
+CPUs. The limits are the reported ones, even while the state cannot be saved. Until a source reports the request, the old quota
+is restored.
+
+cgroup v1 rejects a container's quota above its pod's, so a pod whose quota returns in a decrease gets the larger limit until the
+resize ends. A pod also keeps its quota while a container lacks exclusive CPUs, or if only its finished init containers have any.
 """
 
 from __future__ import annotations

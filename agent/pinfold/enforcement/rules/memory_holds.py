@@ -7,6 +7,10 @@ has written its limit.
 
 On cgroup v2, a hold is `memory.high`, which kills nothing. cgroup v1 has only the kubelet's own file, `memory.limit_in_bytes`, so
 the OOM killer is disabled meanwhile. At either limit, a program without cache would wait. A hold is lifted before that.
+
+The kubelet's statistics lag, so it can apply a decrease that the program has outgrown since the hold. With NRI and backend
+`cgroup`, pinfold rejects that update. Otherwise, cgroup v2 kills the program, as it would after the resize. On cgroup v1 with
+swap, the kernel can also swap out pages during a hold.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A resize is allocated (`ResizeState.IN_PROGRESS` until it is applied), Deferred 
 (it can never fit on this node). With the gates InPlacePodVerticalScalingExclusiveCPUs and ...ExclusiveMemory
 (`resize.exclusive: true`), pinned pods are resized by `pinfold.policies.resize.pinned`. The pods of `pinfold pin` need no
 gate, and may shrink below their initial allocation.
+
+Only the resources that increase must fit, so a pod on an overcommitted node can shrink. Another pod counts as its allocated size,
+and for memory as the larger of its allocated and actual sizes. On a host with queues, a resize that its queue rejects is
+infeasible (`OverQueue`), and is applied once the queue has room.
 Source: kubelet allocation/allocation_manager.go (sortPendingResizes too) and pod_resizes_admit_handler.go of 1.36.
 """
 

@@ -3,6 +3,13 @@
 A container that no longer qualifies for exclusive CPUs moves to the shared pool, as if it had been recreated, and one that
 qualifies again gets exclusive CPUs. If an increase does not fit, the rest of the resize is still applied. Until it fits, the
 container also runs on the shared pool (`pinfold.enforcement.rules.intents`).
+
+A container in the shared pool gets its CFS quota back, and also uses the CPUs that its init containers keep. Its memory does
+not move. A container gets its slice of a pod-level allocation if the slice fits, and otherwise keeps its slice or the pod
+shared pool.
+
+The reason is `PinsKept` in two more cases. With `full-pcpus-only`, a decrease that would split a core is rounded up to whole
+cores. With `cpuManagerPolicy: none`, a pod that still has exclusive CPUs keeps them.
 """
 
 from __future__ import annotations

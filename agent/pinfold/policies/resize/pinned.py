@@ -4,6 +4,12 @@ A pod always keeps its initial allocation. An increase adds to the current alloc
 and policy options as admission. A decrease releases only resources beyond the initial allocation. An increase is
 deferred if it does not fit now, and infeasible if it would not fit on an otherwise empty node. A rejected resize leaves
 the allocation unchanged.
+
+Memory grows on the pod's NUMA nodes, and onto others only if these are full. With a topology policy, it prefers the nodes of the
+CPUs, and then the nearest. The memory of a container with devices also follows its CPUs to further nodes.
+
+A shrinking container keeps the CPUs beside its GPUs and pinned memory, then the fewest sockets and NUMA nodes, and then its first
+allocation. Unpinned pages on a NUMA node that it leaves become remote.
 """
 
 from __future__ import annotations

@@ -10,14 +10,15 @@ from contextlib import redirect_stdout
 
 import pytest
 
-from tests.systemd.document import bash_blocks, blocks, guide_path
+from tests.docs.pages import ROOT
+from tests.systemd.document import bash_blocks
 
 
 def find_room(objects, memory):
     """Return the shared millicores and the pinned CPUs by node; None for a node whose room is unknown."""
     (command,) = bash_blocks("occupancy.md", "Find room in a cluster")
     assert command.strip() == "kubectl get nodes,noderesourcetopologies -o json | python3 room.py 1Gi"
-    (program,) = [each.text for each in blocks(guide_path("occupancy.md")) if "def pinned_room" in each.text]
+    program = (ROOT / "examples/occupancy/room.py").read_text(encoding="utf-8")
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as output:
         patch.setattr(sys, "argv", ["room.py", memory])
         patch.setattr(sys, "stdin", io.StringIO(json.dumps({"items": objects})))

@@ -1,6 +1,11 @@
 """Builds and delivers occupancy reports after the state is saved and enforced.
 
 `Publisher` assigns each report its epoch and generation.
+
+Changes of shared pods without devices are reported in batches, up to a second later. Resizes are reported at once.
+
+A pod's queue, group, preemptibility and GPU fraction follow its labels and annotations. With `sources.apiserver`, they are the
+API server's, because the kubelet's copy can lag. While that source is unreachable, they stay as they were.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ delay the others.
 
 Each writer reads the current objects at startup and periodically. Between reads, it tracks what it has written
 and sends only changes. The pod watch shows which annotations another program has changed.
+
+The object is updated at most five times a second. A pod whose update is denied does not hold up the others. Annotations that
+are more than a minute behind are a problem, and `kubectl pinfold pods` does not trust late status annotations until they have
+caught up.
 """
 
 from __future__ import annotations

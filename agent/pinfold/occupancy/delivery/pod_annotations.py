@@ -6,6 +6,10 @@ conflict is reported, and each further correction waits longer.
 
 The kubelet handles one update of a pod each second, and a patch is such an update. In a pod's first seconds, it delays a resize.
 So the status shares a patch with the placement, and a pod without exclusive resources gets that patch after its start.
+
+The first correction takes at most 20 seconds. Without `sources.apiserver`, only `resyncSeconds` finds a change. During a
+conflict, a new value is still written at once. With `resyncSeconds` and without `force`, the pod's `kai.scheduler` annotations
+are instead left to the other program. While the kubelet still pins, they are left to KAI's exporter.
 """
 
 from __future__ import annotations

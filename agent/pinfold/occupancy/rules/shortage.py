@@ -2,6 +2,11 @@
 
 The result follows from the saved marks and the allocations, so it is the same after a restart. A pod is not short if it is
 only misaligned, has more than its size, or may use other NUMA nodes because of a neighbor's memory.
+
+A pod whose allocation has its full size but needs a repair, such as one with CPUs that are now reserved, is not short either.
+
+A shortage includes what is free but not yet allocated. `status` and `explain` name only the part that other pods must still
+release.
 """
 
 from __future__ import annotations

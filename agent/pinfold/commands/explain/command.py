@@ -1,4 +1,11 @@
-"""`pinfold explain`: shows where a pod would be placed, or why it is rejected. `--lint` checks manifests for mistakes."""
+"""`pinfold explain`: shows where a pod would be placed, or why it is rejected. `--lint` checks manifests for mistakes.
+
+Each object is checked as if the first replica of each earlier one were running. Helm hooks, workloads that are suspended or
+scaled to zero, templates for other objects and the steps of a workflow take no room.
+
+A Pod with the name of a running pod is an edit. If more than `cpu` and `memory` differ, the new pod is checked as if the old
+one were deleted. On a Kubernetes node, every edit that keeps the same containers is a resize. A paused agent defers the resize.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Identifies the sources of interference on exclusive CPUs, and their remedies, from two snapshots of the machine.
 
 The result is approximate. A thread's CPU time is attributed to the CPUs on which the snapshots found the thread.
-A thread that starts and exits between the snapshots is missed.
+A thread that starts and exits between the snapshots is missed. A busy SMT sibling is listed as a cause, although
+the agent's measures of interference do not include its activity.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Names the state of a pod on the node that does not simply run with its allocation, for `pinfold explain POD`."""
+"""Names the state of a pod on the node that does not simply run with its allocation, for `pinfold explain POD`.
+
+A waiting pod is shown as `unplaced` after a restart of the agent, until the kubelet tries to start it again. It is also shown as
+`unplaced` if `explain` gets its manifest instead of its name.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@
 is reported for each container, so fixing it may reveal another. Admission, not this module, checks whether enough
 CPUs are free.
 
-Most containers are meant to run in a shared pool, so a fix is suggested only where the spec suggests otherwise.
+Most containers are meant to run in a shared pool, so a fix is suggested only where the spec suggests otherwise. `pinfold status`
+without a pod name shows a reason only for pods whose CPU request is at least 1 and equals the limit.
 """
 
 from __future__ import annotations

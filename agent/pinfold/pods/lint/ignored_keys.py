@@ -1,4 +1,8 @@
-"""Words the problems of a node for the labels and annotations of its Kubernetes pods that have no effect."""
+"""Words the problems of a node for the labels and annotations of its Kubernetes pods that have no effect.
+
+These problems raise no alert, and do not make the node `Degraded`. The agent reports three mistakes for each pod, and cannot
+see the metadata of the pod's workload.
+"""
 
 from __future__ import annotations
 

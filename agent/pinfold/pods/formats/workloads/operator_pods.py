@@ -1,5 +1,8 @@
 """Lists the pods of a custom resource: by structure, and by its controller's rules if it has no pod template.
 
+A TrainJob is merged with its runtime if that comes earlier in the same file. A SparkApplication has one driver and its initial
+executors, whose resources follow from `cores`, `coreLimit`, `memory` and Spark's overhead. A FlinkDeployment has `replicas` task
+managers, or `job.parallelism` divided by the task slots.
 Sources: the API types of Kubeflow Trainer, Kubeflow's Spark operator and KServe; "Running Spark on Kubernetes".
 """
 

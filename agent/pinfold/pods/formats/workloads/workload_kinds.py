@@ -2,6 +2,16 @@
 
 A count is the product of the counts in the levels around the template. So a kind needs a rule here only if it does not call
 that field `replicas`. Sources: the API types and controllers of KubeRay, JobSet, LeaderWorkerSet, Kubeflow, Knative and Grove.
+
+| kind | pods for each template |
+| --- | --- |
+| RayCluster, RayJob, RayService | `replicas`, kept between `minReplicas` and `maxReplicas`, times `numOfHosts` |
+| JobSet | `replicas` times the lower of `parallelism` and `completions` |
+| LeaderWorkerSet | `replicas` times `size`; with a `leaderTemplate`, one pod of each group uses that |
+| TrainingRuntime, ClusterTrainingRuntime, TrainJob | `numNodes` |
+| Knative Service, InferenceService | the minimum scale, and at least one for Knative |
+| PodCliqueSet | the `replicas` of the set, the scaling group and the clique, multiplied |
+| others, such as PyTorchJob, MPIJob, AppWrapper, Rollout and Volcano's Job | the product of the counts around the template |
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ COMPONENT = "pinfold"
 MAX_WAITING = 200
 MAX_MESSAGE = 1024  # the API server's limit
 INTERVAL_SECONDS = 0.2
-PROBLEM_SECONDS = 600.0
+PROBLEM_SECONDS = 600.0  # a failed Event stays a problem this long, unless a later one is written
 _MAX_ANSWER = 64 << 10
 
 

@@ -12,7 +12,7 @@ occupancy reports. `connect_pod_resources` opens a connection to the PodResource
         for report in watch_occupancy(node):
             print(report["generation"], report["totals"])
 
-`pinfold docs api` describes the messages, and `pinfold docs api` the occupancy report.
+`pinfold docs api` describes the messages and the occupancy report.
 """
 
 from __future__ import annotations

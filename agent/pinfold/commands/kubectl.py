@@ -125,7 +125,14 @@ def _selector_option(resource_name: str) -> Callable[[_F], _F]:
 @_add_global_options
 @click.pass_context
 def cli(context: click.Context) -> None:
-    """Show pinfold's CPU and memory pinning across a cluster, based on the status that the node agents publish."""
+    """Show pinfold's CPU and memory pinning across a cluster, based on the status that the node agents publish.
+
+    The plugin changes nothing. It sends its requests through kubectl, so KUBECONFIG and credential plugins work as usual. In a
+    pod, the default namespace is the pod's own.
+
+    On a narrow terminal, a table omits its less important columns, and says so in its last line. `-o wide` and
+    `-o custom-columns` are never narrowed.
+    """
     context.ensure_object(_GlobalFlags)
 
 
@@ -139,7 +146,10 @@ def nodes(flags: _GlobalFlags, /, **options: Any) -> None:
     """Show each node's agent health, policies, and free exclusive CPUs and memory by NUMA node.
 
     POLICY shows the CPU, memory and topology manager policies. FREE-CPUS 0:6,1:8 means that a pod can get 6 exclusive CPUs on
-    NUMA node 0, or 8 on NUMA node 1.
+    NUMA node 0, or 8 on NUMA node 1. A resource whose policy is none shows `<none>`.
+
+    `-o wide` adds the topology scope, hugepages, the version and the age of the heartbeat. It also counts the Pinned pods, and
+    the pods that request pinning but are not confirmed as pinned.
 
     \b
     Examples:
@@ -170,7 +180,8 @@ def nodes(flags: _GlobalFlags, /, **options: Any) -> None:
 def pods(flags: _GlobalFlags, /, **options: Any) -> None:
     """Show the CPUs and NUMA nodes of pinned pods, and why other pods are not pinned.
 
-    Pinned means that the agent has verified the cgroups of the pod's running containers.
+    Pinned means that the agent has verified the cgroups of the pod's running containers. `-o wide` adds each container's
+    CPUs. On a narrow terminal, the reason of a Shared pod appears only if you name the pod.
 
     \b
     Examples:
@@ -193,6 +204,19 @@ def fit(flags: _GlobalFlags, /, **options: Any) -> int:
 
     FILE contains Pods, or workloads such as Deployments, Jobs and RayClusters. Each pod template is
     checked independently, and nothing is created or reserved. The exit status is 1 if any replica cannot be pinned.
+
+    -f may be repeated. Each row shows whether one pod fits on that node, and `-o name` prints only the nodes that fit. The
+    summary on standard error covers all replicas, including those that already run, or all eligible nodes for a DaemonSet. The
+    default scheduler can still choose a node that does not fit.
+
+    The command checks the node selector, node affinity, taints and allocatable resources, predicts the kubelet's choice of
+    devices, and runs the agent's admission. It does not check ephemeral storage or quotas. To apply LimitRanges and mutating
+    webhooks, pipe a Pod through `kubectl create --dry-run=server -o yaml -f -` first.
+
+    FITS is Unknown if the published data may be outdated. BASIS is `exact`, or `estimate` with a reason. The result is an
+    estimate if the agent is Degraded or publishes no status, or if the kubelet's choice of devices is uncertain. It is also an
+    estimate if the pod has pod affinity, topology spread constraints, volume claims, host ports, resource claims, a runtime
+    class or matchFields, which are not evaluated.
 
     \b
     Examples:
@@ -225,6 +249,15 @@ def wait(flags: _GlobalFlags, /, **options: Any) -> None:
 
     The exit status is 0 only if the kubelet has applied those sizes, and the agents have verified the running containers in
     the kernel. The command needs permission to list the pods of the namespace, and watches them if it may.
+
+    All pods must be pinned at the same time. Containers with a fraction of a CPU stay in the shared pool, and are not waited for.
+    With -l, the command skips finished pods, waits until terminating ones are gone, and includes new ones.
+
+    The exit status is 1 after --timeout. The command fails at once if no pod matches, if a named pod is missing, terminating or
+    finished, if a pod does not request what --for names, or if the kubelet calls a resize Infeasible.
+
+    If the API server is unreachable or overloaded, the command retries until the timeout. Only --request-timeout ends a request
+    that the server never answers.
 
     \b
     Examples:

@@ -128,7 +128,10 @@ class ProblemReporter:
 
         changes: a description of the pending changes; empty if there are none.
         """
-        reason = f"not applied yet: {changes} (the agent retries automatically and admits no pod meanwhile)"
+        reason = Problem(
+            f"not applied yet: {changes} (the agent retries automatically and admits no pod meanwhile)",
+            remedy="fix the `state` or `machine` problem; `pinfold pause --off` cancels a pending pause or release",
+        )
         self._health_checks.set("pending", HealthCheckResult(False, reason) if changes else HealthCheckResult(True))
 
     def notify_started(self) -> None:

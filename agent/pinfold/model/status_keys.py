@@ -210,12 +210,8 @@ class OptionalPodFields(TypedDict, total=False):
     unit: Annotated[str, "The service of a [pin](../guides/systemd.md)."]
     workloadState: Annotated[str, "`running`, `stopped` or `failed`, for a pin whose cgroups can be read."]
     memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
-    splitInMemoryGroup: Annotated[
-        str, "How its [CPUs are split](../guides/memory.md#cpus-that-are-split-in-a-memory-group)."
-    ]
-    loweredQuotas: Annotated[
-        str, "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md#cfs-quota)."
-    ]
+    splitInMemoryGroup: Annotated[str, "How its [CPUs are split](../guides/memory.md)."]
+    loweredQuotas: Annotated[str, "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md)."]
     readings: Annotated[dict[str, InterferenceEntry], INTERNAL]  # see `attach_measurements_to_pods`
 
 
@@ -341,8 +337,7 @@ class Status(ProblemFields):
     notEnforced: Annotated[str, "What is not enforced, and why."]
     enforcement: Annotated[
         dict[str, int],
-        "The number of running containers, by whether "
-        "[the kernel enforces their allocation](../guides/guarantees.md#verification).",
+        "The number of running containers, by whether [the kernel enforces their allocation](../guides/guarantees.md).",
     ]
     policy: Annotated[PolicyEntry, "The policies in effect."]
     cpus: Annotated[CPUPools, "The node's CPUs."]
@@ -352,7 +347,8 @@ class Status(ProblemFields):
     refused: Annotated[list[RejectedPodEntry], "The rejected pods."]
     interference: Annotated[
         list[InterferenceEntry],
-        "The [interference](../guides/troubleshooting.md) on each container or pod with exclusive CPUs.",
+        "The [interference](../guides/troubleshooting.md#interference-on-exclusive-cpus) on each container or pod "
+        "with exclusive CPUs.",
     ]
     evictions: NotRequired[
         Annotated[list[EvictionEntry], "The pods that [were evicted](../optional/teams.md), oldest first."]

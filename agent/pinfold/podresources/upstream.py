@@ -83,7 +83,8 @@ class UpstreamPoller:
     call wakes gRPC's threads dozens of times.
 
     Receiving a large inventory of devices costs more than admitting a pod. It therefore has a backoff of its own, and a new
-    pod causes a request for it only if the pod has or awaits a resource that the inventory lacks.
+    pod causes a request for it only if the pod has or awaits a resource that the inventory lacks. A change of a device's
+    health can then take twice `podResources.upstream.periodSeconds` to be noticed.
 
     get_pod_uids: returns the UIDs of the pods on the node.
     on_change: called after a response that differs from the previous one, and when `error` changes.

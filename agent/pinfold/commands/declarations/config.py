@@ -51,6 +51,8 @@ def check(**options: Any) -> int:
     """Check whether the agent would start with this configuration, on this machine or on a sysfs capture.
 
     The check also fails if the agent would ignore a setting or a file, for example because its name is misspelt.
+    It warns of valid settings that are probably mistakes, such as a key whose feature is off. It also lists the files that it
+    has read, each value that a later file overrides, and each path that is relative or does not exist.
 
     Without --sysroot and --sample, the configured sockets, groups, certificates, cgroups and directories are also checked.
     Whether the ports and sockets are free is checked only if no agent is running. Nothing is changed.

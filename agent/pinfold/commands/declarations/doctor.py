@@ -17,15 +17,14 @@ def command(**options: Any) -> int:
     """Check whether pinfold can run on this node, and diagnose problems.
 
     The command changes nothing and does not need a running agent. It shows every error and warning of `pinfold config check`.
-    If an agent is running, the command also shows its version, and lists its problems and those of its pods.
+    If an agent is running, the command also lists its problems and those of its pods. It shows the agent's version, and warns
+    if its own differs, as after an upgrade without a restart.
 
     The exit status is 1 if a check fails, or if the agent cannot start, has crashed, hangs or is not ready. Warnings do not
     affect it. An agent that was stopped, or has never run, is not a failure.
 
-    Without systemd, three other agents look stopped too. The first was killed before it locked its state directory, or all of
-    its sockets have been deleted since, as by a reboot. The second hangs before it has that lock, and was started with --set,
-    with --directory or without a configuration file. The third failed its first start on a file that you can read, but its
-    user cannot.
+    After a failed start, the command shows the agent's own error, which stays in `pinfold_state.failure` in the state
+    directory until a start succeeds. It waits 20 seconds for an agent that hangs.
 
     \b
     Examples:

@@ -35,14 +35,18 @@ from pinfold.commands.common.options import add_config_options
     type=click.Path(path_type=Path, dir_okay=False),
     help="The configuration file to use if the agent cannot start with the main one. An empty fallback file is ignored.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Enable verbose logging.")
+@click.option("-v", "--verbose", is_flag=True, help="Also log debug messages, including those of libraries.")
 def command(**options: Any) -> int:
     """Run the agent in the foreground.
 
     SIGTERM stops the agent; containers stay pinned. SIGHUP reloads the configuration.
 
+    The log goes to standard error. It is text on a terminal and in the journal, and one JSON object per line everywhere else.
+    To pass -v to the service or the chart, see `pinfold docs troubleshooting`.
+
     With --directory, the agent does not need root and manages only its own cgroup. The other commands find it automatically,
-    unless an installed agent is running.
+    unless an installed agent is running. Among several such agents, they choose the one that started last. A command that
+    changes such an agent names it on standard error.
 
     \b
     Examples:

@@ -1,6 +1,9 @@
 """Finds the settings that load without an error but have no effect, such as a misspelt key of a map.
 
 `pinfold config check` and the Helm chart reject them. The agent only reports them, so that an upgrade never stops it.
+Values from the kubelet config are not checked. An unknown topology option is ignored only with `topologyManagerPolicy: none`.
+Otherwise it keeps the agent from starting, unless it is inherited from the kubelet or `kubeletVersion` is 1.38 or later.
+
 The keys follow the kubelet: parseResourceList (cmd/kubelet/app/server.go), parseThresholdStatement
 (pkg/kubelet/eviction/helpers.go) and pkg/kubelet/apis/config/validation/validation_reserved_memory.go.
 """

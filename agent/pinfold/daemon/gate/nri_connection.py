@@ -65,7 +65,8 @@ class NRIConnection:
         self.problem = None
         if self._options.required and not self._validates:
             message = f"NRI: {self.runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
-            self.problem = Problem(message, remedy="upgrade it, or unset enforcement.nri.required")
+            remedy = "upgrade it, or unset enforcement.nri.required; containers still start while the agent is down"
+            self.problem = Problem(message, remedy=remedy)
         self.validator = Validator.UNKNOWN if self._validates else Validator.UNSUPPORTED
         self._logged.clear()
         facts = {"runtime": self.runtime, "wait_seconds": f"{self._wait_seconds:g}", "validates": self._validates}

@@ -37,6 +37,11 @@ from pinfold.support.log import ForPrograms, log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
+_DRIFT_HINTS = {
+    "systemd": "this is harmless if it is rare: `systemctl daemon-reload` resets the cpusets that systemd has not stored, "
+    "as on cgroup v1, with enforcement.systemd: none, or after a request to systemd timed out",
+    "unknown": "if this repeats, run `pinfold doctor` to find the other program, such as a CPU manager or a tuning daemon",
+}
 _LOG_WRITE = "decision log"
 _WAIT_REASONS = ("Unplaced", *RESIZE_REASONS, Reason.MISALIGNED)  # of the Events that an eviction can follow
 WARNINGS = (
@@ -139,7 +144,7 @@ class EventRecorder:
             facts = {"cgroup": drift.key, "setting": drift.setting, "writer": drift.writer}
             # the kernel removes offline CPUs from cpusets
             level = logging.INFO if drift.writer in (KUBELET, "kernel") else logging.WARNING
-            log_event(_log, level, "drift repaired", **facts)
+            log_event(_log, level, "drift repaired", **facts, hint=_DRIFT_HINTS.get(drift.writer))
             when = datetime.now(UTC).isoformat(timespec="seconds")
             lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
         return tuple(lines)
@@ -175,9 +180,8 @@ class EventRecorder:
         elif result.starved:
             count = format_count(len(result.starved), "cgroup keeps its", "cgroups keep their")
             what = f"the shared pool is empty: {count} previous CPUs (first: {result.starved[0]})"
-            self._problems.report(
-                "enforcement", AgentError(what, hint="delete a pod with exclusive CPUs, or reserve fewer CPUs")
-            )
+            hint = "delete a pod with exclusive CPUs, or reserve fewer CPUs; to prevent this, set node.minSharedCPUs: 1"
+            self._problems.report("enforcement", AgentError(what, hint=hint))
         elif parent_cpuset_error is not None:
             self._problems.report("enforcement", parent_cpuset_error)
         else:

@@ -55,7 +55,10 @@ class CgroupGoneError(CgroupError):
 class OutsideParentError(CgroupError):
     """A cgroup's cpuset is not a subset of its parent's cpuset."""
 
-    hint = "add these CPUs to the parent cgroup, or set enforcement.parent to a cgroup that has them"
+    hint = (
+        "add these CPUs to the parent cgroup, or set enforcement.parent to a cgroup that has them; "
+        "cgroup v1 does not add a CPU back after it was offline"
+    )
 
 
 class CgroupBusyError(CgroupError):

@@ -4,7 +4,12 @@ lost: time in which the workload was runnable but none of its tasks ran (`full` 
 others: time in which the workload's CPUs ran other tasks (`/proc/stat` minus the cgroup's usage).
 steal: time in which the hypervisor ran something else.
 
-A value that the kernel cannot provide is None, never 0.
+The tasks of the workload's cgroup and its children are not interference, even if they wait for each other. The threshold of
+`lost` is 5% for up to five CPUs. For more CPUs, it is a quarter of one CPU's time, but at least 1%.
+
+A value that the kernel cannot provide is None, never 0. A value also needs two samples of the same container and CPUs, and an
+allocation that is applied and online. A workload is `quiet` only if `others` is known. If the hypervisor has never reported
+steal time, `steal` is None on x86, and 0 elsewhere.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Finds what would end a waiting resize now. Each remedy is verified on a copy of the node."""
+"""Finds what would end a waiting resize now. Each remedy is verified on a copy of the node.
+
+The search tries to remove the pod's 12 largest neighbors, those on its NUMA nodes first, and fewer if more than 4 pods wait.
+It assumes that a recreated pod keeps its devices, and that no new pod arrives. The pods that already wait come first, even if
+their queues hold them back.
+"""
 
 from __future__ import annotations
 

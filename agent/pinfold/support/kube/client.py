@@ -401,7 +401,10 @@ class HTTPClient:
         if proxy := proxy_url(self._access):
             url += f" through proxy {urlsplit(proxy).netloc.rpartition('@')[2]}"
         if isinstance(cause, ssl.SSLCertVerificationError):
-            hint = "set caFile to the CA that signed the certificate, and tlsServerName to a name in the certificate"
+            hint = (
+                "set caFile to the CA that signed the certificate, and tlsServerName to a name in the certificate; "
+                "`openssl x509 -noout -ext subjectAltName -in FILE` lists its names, and a kubelet usually signs its own"
+            )
             return AccessError(f"{url}: certificate: {cause.verify_message}", hint=hint)
         if isinstance(cause, TimeoutError):
             return RequestTimeoutError(f"{url}: timed out after {timeout_seconds:g} s")

@@ -62,7 +62,8 @@ class Worker(threading.Thread):
         text = f"{type(error).__name__}: {error}"
         self._crash = text, time.monotonic() + retry_seconds + RECOVERY_SECONDS
         facts = {"worker": self.name, "error": text, "retry_seconds": f"{retry_seconds:.1f}"}
-        _log.error("worker crashed", exc_info=error, extra={"facts": facts})
+        hint = "the thread restarts automatically; please report this bug with the log"
+        _log.error("worker crashed", exc_info=error, extra={"facts": facts | {"hint": hint}})
 
     def stop(self, timeout_seconds: float | None = None) -> None:
         """Stop the thread and wait for it. If it is still blocked after the timeout, it runs until the process exits."""

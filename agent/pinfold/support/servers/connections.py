@@ -1,6 +1,7 @@
 """Connection limits of all servers in one process, scaled to its file descriptor limit.
 
-Each client connection takes a descriptor, and a process with none left cannot write its state or a cgroup.
+Each client connection takes a descriptor, and a process with none left cannot write its state or a cgroup. If the
+hard limit is too low, every connection limit except the control socket's is reduced by the same factor.
 """
 
 from __future__ import annotations

@@ -51,7 +51,10 @@ class SystemdError(CgroupError):
 class SystemdUnreachableError(SystemdError):
     """A call to systemd timed out, or systemd is not listening on its socket."""
 
-    hint = "check `systemctl is-system-running`, or set enforcement.systemd: none to write cgroups directly"
+    hint = (
+        "check `systemctl is-system-running`, or set enforcement.systemd: none to write cgroups directly; "
+        f"in a container, mount /run/systemd/private; the agent retries after {BACKOFF_SECONDS:g} s"
+    )
 
 
 class NoSuchUnitError(SystemdError):

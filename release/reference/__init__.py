@@ -1,7 +1,7 @@
 """Generates the reference pages in docs/reference from the code. See `python -m release.reference --help`.
 
-A page is handwritten prose around generated regions (see `markdown.fill_regions`). Each page has one module here, whose
-`regions` function returns the content of its regions.
+A page is handwritten prose around generated regions (see `markdown.fill_regions`). A module's `regions` function
+returns the content of its regions, and `__main__.PAGES` assigns the modules to the pages.
 """
 
 from pathlib import Path

@@ -23,12 +23,8 @@ def regions() -> dict[str, str]:
     return {
         "managers": table(_HEADER, [_cells(row) for row in keys if _top(row) not in sections]),
         "sections": blocks(*(blocks(f"## {name}", _section(keys, name)) for name in sections if name != "queues")),
+        "queues": _section(keys, "queues"),
     }
-
-
-def queue_regions() -> dict[str, str]:
-    """Return the generated region of configuration.md."""
-    return {"queues": _section(list(rows(config_schema())), "queues")}
 
 
 def _top(row: Row) -> str:

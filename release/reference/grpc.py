@@ -24,12 +24,7 @@ Comments = dict[tuple[int, ...], str]
 
 def regions() -> dict[str, str]:
     """Return the generated regions of the page."""
-    return {"node": _describe(_compile("node_v1.proto")), "podresources": _describe(_compile("podresources_v1.proto"))}
-
-
-def queue_regions() -> dict[str, str]:
-    """Return the generated region of api.md."""
-    return {"queues": _describe(_compile("queues_v1.proto"))}
+    return {name: _describe(_compile(f"{name}_v1.proto")) for name in ("node", "podresources", "queues")}
 
 
 def _compile(name: str) -> FileDescriptorProto:

@@ -15,8 +15,7 @@ from pinfold.config.load import load
 from pinfold.config.schema import Config, Section
 from tests.docs.pages import PAGES, ROOT, fenced, name
 
-REFERENCES = ("docs/reference/configuration.md", "docs/reference/configuration.md")
-PAGE = "".join((ROOT / path).read_text(encoding="utf-8") for path in REFERENCES)
+PAGE = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
 CELLS = [line[2:-2].split(" | ") for line in PAGE.splitlines() if line.startswith("| `")]
 ROWS = {key.strip("`"): row for row in CELLS for key in row[0].split(", ")}
 

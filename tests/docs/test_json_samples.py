@@ -17,8 +17,8 @@ from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.occupancy.cluster.agents import Worker, agent_pod, small
 
-PAGE = (ROOT / "docs/reference/commands.md").read_text()
-SAMPLES = {command: json.loads(text) for command, text in re.findall(r"# (.+)\n\n```json\n([^`]+)", PAGE)}
+PAGE = (ROOT / "docs/reference/commands.md").read_text().partition("\n## JSON output\n")[2]
+SAMPLES = {command: json.loads(text) for command, text in re.findall(r"# JSON of `(.+)`\n\n```json\n([^`]+)", PAGE)}
 
 
 def select_shown(printed, sample):

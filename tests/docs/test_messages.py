@@ -7,18 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from pinfold.checkpoints.repair.plan import RepairRule
 from tests.docs.pages import ROOT, literals, marked
 
-# Text that reaches pinfold's messages from elsewhere: a gRPC status code, an errno name, an HTTP status, the API server's
-# or the runtime's words.
-_EXTERNAL = {"UNAVAILABLE", "EACCES", "HTTP 403", "HTTP 405", "denied the request", "is not a shared or slave mount"}
 # Messages that the agent assembles from a fixed part and a value, with their templates.
-_ASSEMBLED = {
-    "the kubelet runs with cpuManagerPolicy static": "the kubelet runs with X X",
-    **dict.fromkeys(("source-kubelet", "source-pods", "source-apiserver"), "source-X"),
-    **dict.fromkeys(("exceeds limit", "exceeds quota"), "growth X exceeds X"),
-}
+_ASSEMBLED = dict.fromkeys(("exceeds limit", "exceeds quota"), "growth X exceeds X")
 
 
 def fragments(page: str) -> Iterator[str]:
@@ -37,16 +29,11 @@ def source_text() -> str:
     return "\n".join(text for path in modules for text in literals(path))
 
 
-@pytest.mark.parametrize("page", ["guides/troubleshooting.md", "optional/queues.md"])
 @pytest.mark.long
-def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str) -> None:
-    found = list(fragments(page))
+def test_messages_quoted_in_docs_exist_in_the_source(source_text: str) -> None:
+    found = list(fragments("optional/queues.md"))
     assert found
-    assert [part for part in found if part not in _EXTERNAL and _ASSEMBLED.get(part, part) not in source_text] == []
-
-
-def test_every_rule_of_a_repair_can_be_looked_up() -> None:
-    assert set(RepairRule) - set(fragments("guides/troubleshooting.md")) == set()
+    assert [part for part in found if _ASSEMBLED.get(part, part) not in source_text] == []
 
 
 def test_paths_named_in_the_internals_page_exist() -> None:

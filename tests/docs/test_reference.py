@@ -13,14 +13,14 @@ from pinfold.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
 from release.reference import DOCS, REFERENCE, ROOT, commands, limits
 from release.reference.__main__ import PAGES, main
 from release.reference.markdown import fill_regions, fold_repeated_keys, link_pages, table
+from tests.docs.pages import anchors
 
 REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter\n"
 
 
 @pytest.fixture(autouse=True)
 def _without_protoc(monkeypatch):
-    """The default suite does not install protoc. `make lint` checks the pages that need it."""
-    monkeypatch.delitem(PAGES, "reference/api.md")
+    """The default suite does not install protoc. `make lint` checks the page that needs it."""
     monkeypatch.delitem(PAGES, "reference/api.md")
 
 
@@ -85,6 +85,12 @@ def test_command_reference_lists_every_command():
     assert {f"pinfold {name}" for name in COMMANDS} | {"pinfold config check", "kubectl pinfold nodes"} <= headings
 
 
+@pytest.mark.parametrize("page", [DOCS / name for name in PAGES], ids=lambda page: page.name)
+def test_headings_of_a_reference_page_have_unique_anchors(page):
+    text = re.sub(r"(?ms)^```.*?^```$", "", page.read_text())
+    assert len(re.findall(r"(?m)^#+ ", text)) == len(anchors(page))
+
+
 def test_option_rows_separate_the_default_from_the_range():
     @click.command()
     @click.option("--size", type=click.IntRange(0), help="A size.  [default: 5]")
@@ -120,7 +126,7 @@ def test_documented_environment_variables_occur_in_the_source():
 
 @pytest.mark.parametrize("module", [node_v1_pb2, podresources_v1_pb2, queues_v1_pb2], ids=lambda each: each.__name__)
 def test_grpc_reference_describes_every_method_and_field(module):
-    page = (REFERENCE / "api.md").read_text() + (DOCS / "reference/api.md").read_text()
+    page = (REFERENCE / "api.md").read_text()
     for service in module.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
             assert re.search(rf"^\| `{service.full_name}/{method.name}` \|.*\. \|$", page, re.MULTILINE), method.name

@@ -25,7 +25,7 @@ HEALTH = {"/livez", "/healthz", "/readyz"}
 
 def documented(heading, method):
     """Return the paths that a section of the page lists for a method."""
-    section = PAGE.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    section = PAGE.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
     return set(re.findall(rf"^\| `{method} (/\S*)` \|", section, re.MULTILINE))
 
 

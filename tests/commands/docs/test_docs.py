@@ -40,7 +40,7 @@ def test_page_list_shows_titles_grouped_by_section(capsys: pytest.CaptureFixture
         block.partition(":\n")[0].partition(" parts")[0]: block.splitlines()[1:] for block in output.split("\n\n")
     }
     assert status == 0
-    assert list(sections)[:5] == ["Start here", "Overview", "Guides", "Concepts", "Reference"]
+    assert list(sections)[:4] == ["Start here", "Overview", "Guides", "Reference"]
     assert [line.split(maxsplit=1) for line in sections["Start here"]] == [["try", "Try pinfold"]]
     for page in set(MANUAL.rglob("*.md")) - {MANUAL / "guides/try.md"}:
         lines = sections["Overview" if page.parent == MANUAL else page.parent.name.capitalize()]
@@ -51,7 +51,8 @@ def test_page_list_shows_titles_grouped_by_section(capsys: pytest.CaptureFixture
 def test_page_list_follows_the_index_and_ends_with_the_optional_parts(capsys: pytest.CaptureFixture[str]) -> None:
     output = docs(capsys)[1]
     *_, optional, _ = output.split("\n\n")
-    assert optional.startswith("Optional parts (alpha; off by default):\n  devices ")
+    assert optional.startswith("Optional parts (alpha; off by default):\n")
+    assert "\n  device-plugin " in optional
     assert output.index("\n  kubernetes ") < output.index("\n  upgrade ") < output.index("\n  troubleshooting ")
 
 
@@ -84,7 +85,7 @@ def test_unknown_page_is_an_input_error_with_a_hint(name: str, hint: str, capsys
 
 def test_path_flag_prints_the_location_of_the_manual(capsys: pytest.CaptureFixture[str]) -> None:
     assert docs(capsys, "--path")[1] == f"{MANUAL}\n"
-    assert docs(capsys, "--path", "glossary")[1] == f"{MANUAL / 'reference/glossary.md'}\n"
+    assert docs(capsys, "--path", "limits")[1] == f"{MANUAL / 'reference/limits.md'}\n"
 
 
 @pytest.mark.long(light=True)
@@ -92,7 +93,7 @@ def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     pager, paged = tmp_path / "pager", tmp_path / "paged"
     pager.write_text(f"#!/bin/sh\ncat > {paged}\n")
     pager.chmod(0o755)
-    command = [sys.executable, "-m", "pinfold", "docs", "glossary"]
+    command = [sys.executable, "-m", "pinfold", "docs", "limits"]
     environment = {**os.environ, "PAGER": str(pager), "COLUMNS": "80"}
     controller, terminal = pty.openpty()
     try:
@@ -102,13 +103,13 @@ def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     finally:
         os.close(controller)
         os.close(terminal)
-    assert piped.stdout == (MANUAL / "reference/glossary.md").read_bytes()
-    assert paged.read_text().split()[0] == "Glossary"
+    assert piped.stdout == (MANUAL / "reference/limits.md").read_bytes()
+    assert paged.read_text().split()[0] == "Limits"
     assert max(map(len, paged.read_text().splitlines())) <= 80
 
 
 @pytest.mark.sampled(every=4)
-@pytest.mark.parametrize("name", ["install", "troubleshooting", "configuration", "migration"])
+@pytest.mark.parametrize("name", ["systemd", "troubleshooting", "configuration", "migration"])
 def test_rendered_page_fits_80_columns_and_keeps_all_words_and_code(name: str) -> None:
     source = find_pages(MANUAL)[name].read_text(encoding="utf-8")
     rendered = click.unstyle(render_page(source, 80))

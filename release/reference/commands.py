@@ -11,10 +11,9 @@ from pathlib import Path
 
 import click
 
-from pinfold.checkpoints.repair.plan import RepairRule
 from pinfold.commands.cli import COMMANDS_BY_TASK, cli
 from pinfold.commands.kubectl import cli as plugin
-from release.reference.markdown import blocks, code_list, fenced, link_pages, one_line, table
+from release.reference.markdown import blocks, fenced, link_pages, one_line, table
 
 _SUFFIX = re.compile(r"(?:^| {2})\[((?:(?!\] +\[).)+)\]$")  # click's "  [default: 5; required]"
 _COMMON_FROM = 3  # an option that this many commands have is described once
@@ -28,7 +27,6 @@ def regions() -> dict[str, str]:
     return {
         "pinfold": describe_program(cli, "pinfold", _index(COMMANDS_BY_TASK)),
         "kubectl": describe_program(plugin, "kubectl pinfold", common_title="Output options"),
-        "repair-rules": textwrap.fill(f"{code_list(RepairRule)}.", 140, break_on_hyphens=False),
     }
 
 

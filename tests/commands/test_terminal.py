@@ -213,7 +213,7 @@ def test_help_lists_every_command_under_a_task(capsys: pytest.CaptureFixture[str
         ("checkpoint verfy", "verify"),
         ("podresources chek", "check"),
         ("help queues simulat", "simulate"),
-        ("docs glosary", "glossary"),
+        ("docs limts", "limits"),
     ],
 )
 def test_unknown_name_gets_a_suggestion(words: str, suggestion: str, capsys: pytest.CaptureFixture[str]) -> None:

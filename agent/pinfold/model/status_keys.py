@@ -210,7 +210,9 @@ class OptionalPodFields(TypedDict, total=False):
     unit: Annotated[str, "The service of a [pin](../guides/systemd.md)."]
     workloadState: Annotated[str, "`running`, `stopped` or `failed`, for a pin whose cgroups can be read."]
     memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
-    splitInMemoryGroup: Annotated[str, "How its [CPUs are split](../guides/memory.md)."]
+    splitInMemoryGroup: Annotated[
+        str, "How its [CPUs are split](../guides/memory.md#pods-that-need-several-numa-nodes)."
+    ]
     loweredQuotas: Annotated[str, "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md)."]
     readings: Annotated[dict[str, InterferenceEntry], INTERNAL]  # see `attach_measurements_to_pods`
 

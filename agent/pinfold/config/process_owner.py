@@ -11,6 +11,8 @@ _USER_IDS = re.compile(rb"^Uid:(.*)", re.MULTILINE)  # real, effective, saved an
 def is_root_process(process: Path) -> bool:
     """Return whether all user IDs of a process are 0, which excludes a set-user-ID program that another user has started.
 
+    A set-user-ID program that also sets its real user ID to 0 cannot be told from root's own.
+
     process: its directory in /proc. In a copy of /proc without user IDs, every process counts as root's.
     """
     try:

@@ -56,7 +56,9 @@ def test_pod_waits_with_a_reason_until_a_pod_of_another_scheduler_ends(plane, no
         start(plane, nodes, name, 10, STOCK)
     nodes.wait_until_quiet(PINFOLD)
     message = leave_pending(plane, "large", 8)
-    assert message.startswith("0/1 nodes are available: 1 pinfold: no NUMA node has enough room.")
+    assert message.startswith(
+        "0/1 nodes are available: 1 pinfold: no NUMA node has enough room (see `kubectl pinfold fit`)."
+    )
     assert "victim" not in message
     plane.call("DELETE", f"{PODS}/a")
     wait_until(lambda: is_bound(nodes, "large"))

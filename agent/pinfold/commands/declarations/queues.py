@@ -130,7 +130,7 @@ def command() -> None:
     `kubectl get -o yaml`. Use - for standard input. KAI's SchedulingShard and Config objects provide defaults for the
     options. The exit status is 2 if part of the input is invalid. With --server, the commands query a running
     accountant (`pinfold queues serve`) instead. Without FILE, they query that of the local agent.
-    See `pinfold docs queues` and `pinfold docs queues`.
+    See `pinfold docs queues`.
 
     \b
     Example:

@@ -1,4 +1,8 @@
-"""Keeps a `PodPlacer` up to date from the API server, and makes the extender's writes: bindings, wake-ups and Events."""
+"""Keeps a `PodPlacer` up to date from the API server, and makes the extender's writes: bindings, wake-ups and Events.
+
+After a pod with resource claims is bound, its node gets no pinned pod until it has reported the allocation. A pod whose claim is
+not reserved for it is not bound. The claim of an extended resource cannot be checked until the pod's status names it.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,7 @@ def _find_problem(watch: SupervisedWatch) -> str:
         cause = watch.problem or "the API server does not respond"
     else:
         return ""
-    return f"the extender has no current list of {watch.kind} objects: {cause}"
+    return f"the extender has no current list of {watch.kind} objects: {cause} (see its log)"
 
 
 def _read_first_page(documents: Iterator[Any]) -> Iterator[Any]:

@@ -100,7 +100,9 @@ def test_rejection_names_the_resource_that_does_not_fit_although_another_was_edi
     assert has_room_for_pair(cluster)
     message = cluster.resize("single", main=(6, 3)).message
     assert "queue a, cpu: " in message
-    assert message.endswith("the pod's last resize was infeasible, so growth is measured from its allocated size")
+    assert message.endswith(
+        "the pod's last resize was infeasible, so growth is measured from its allocated size; lower this request"
+    )
     assert cluster.resize("single", main=(2, 2)).reason is ResizeReason.NO_GROWTH
 
 

@@ -393,8 +393,15 @@ def test_quota_rejection_message_shows_non_preemptible_and_reserved_amounts() ->
     answer = decide_resize(TWO, new, directory, ResizeOptions(), charges={"leaf": charge})
     assert answer.message == (
         "resize rejected: pod prod/web (PodGroup pg), queue leaf, cpu: allocated to non-preemptible work 3 cores "
-        "+ reserved by admitted resizes 0.5 cores + growth 1 core exceeds quota 4 cores; 0.5 cores more would fit"
+        "+ reserved by admitted resizes 0.5 cores + growth 1 core exceeds quota 4 cores; 0.5 cores more would fit; "
+        "try again when the nodes have seen those resizes"
     )
+    full = decide_resize(
+        TWO, new, directory, ResizeOptions(), charges={"leaf": QueueCharge(CPUMemory(4000), CPUMemory(4000))}
+    )
+    assert full.message.endswith("more would fit; raise the quota, or make the pod preemptible")
+    strict = decide_resize(TWO, new, directory, ResizeOptions(block_upsize_on_bounded_queues=True))
+    assert strict.message.endswith("; create a larger pod instead")
 
 
 def test_strict_mode_rejection_reports_cpu_limit_first() -> None:

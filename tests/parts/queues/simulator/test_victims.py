@@ -32,7 +32,7 @@ DIFFERENT = [
     "topology-33",
     "topology-35",
     "fractions-12",
-]  # docs/optional/queues.md lists the differences
+]  # the recorded cycles in which pinfold decides differently
 
 
 @pytest.mark.long

@@ -168,7 +168,10 @@ def test_node_is_excluded_as_soon_as_its_agents_pod_is_created():
         {"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]}
     )
     pool.placement.put_pod(document, NOW)
-    assert pool.filter(pending("new", 1), ["n1", "plain"]) == {"n1": "pinfold: the agent is Down", "plain": ""}
+    assert pool.filter(pending("new", 1), ["n1", "plain"]) == {
+        "n1": "pinfold: the agent is Down (see `kubectl pinfold nodes`)",
+        "plain": "",
+    }
     pool.placement.put_pod(document, NOW, is_deleted=True)
     assert pool.filter(pending("new", 1), ["n1"]) == {"n1": ""}
 
@@ -177,7 +180,7 @@ def test_node_is_excluded_as_soon_as_its_agents_pod_is_created():
     ("heartbeat", "reason"),
     [
         (Heartbeat(NOW, 60, pod_problem="cannot annotate pods"), ""),
-        (Heartbeat(NOW, 60, ("reconcile loop stalled",)), "pinfold: the agent is Stale"),
+        (Heartbeat(NOW, 60, ("reconcile loop stalled",)), "pinfold: the agent is Stale (see `kubectl pinfold nodes`)"),
     ],
 )
 def test_only_a_problem_that_outdates_the_report_excludes_a_node(heartbeat, reason):

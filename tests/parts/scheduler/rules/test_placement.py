@@ -219,7 +219,7 @@ def test_pod_is_woken_when_the_agent_can_pin_again(view, reason):
     cluster = Cluster()
     cluster.worker.show(**view)
     cluster.report()
-    assert cluster.reason(1) == f"pinfold: the agent is {reason}"
+    assert cluster.reason(1) == f"pinfold: the agent is {reason} (see `kubectl pinfold nodes`)"
     cluster.reject(pinned("a", 1))
     cluster.worker.run()
     cluster.report()
@@ -231,7 +231,7 @@ def test_node_is_excluded_when_its_heartbeat_ages():
     cluster.placement.expire(NOW + 149)
     assert cluster.reason(1) == ""
     cluster.placement.expire(NOW + 151)
-    assert cluster.reason(1) == "pinfold: the agent is Stale"
+    assert cluster.reason(1) == "pinfold: the agent is Stale (see `kubectl pinfold nodes`)"
     cluster.report(cluster.worker.topology(Heartbeat(NOW + 151, 60)), NOW + 151)
     assert cluster.reason(1) == ""
 
@@ -246,11 +246,11 @@ def show_agent(placement, namespace="kube-system", started="", **state):
 
 def test_agent_in_a_pod_is_available_from_its_first_report():
     cluster = Cluster(in_pod=True)
-    assert cluster.reason(1) == "pinfold: the agent is Down"
+    assert cluster.reason(1) == "pinfold: the agent is Down (see `kubectl pinfold nodes`)"
     show_agent(cluster.placement, waiting="CrashLoopBackOff")
-    assert cluster.reason(1) == "pinfold: the agent is Down"
+    assert cluster.reason(1) == "pinfold: the agent is Down (see `kubectl pinfold nodes`)"
     show_agent(cluster.placement, ready=False, started="2027-01-15T08:00:01Z")  # a second after NOW
-    assert cluster.reason(1) == "pinfold: the agent is Stale"
+    assert cluster.reason(1) == "pinfold: the agent is Stale (see `kubectl pinfold nodes`)"
     cluster.report(cluster.worker.topology(Heartbeat(NOW + 2, 60)))
     assert cluster.reason(1) == ""
 
@@ -260,7 +260,7 @@ def test_only_an_agent_in_the_given_namespace_makes_a_node_managed():
     show_agent(placement, "stranger")
     assert placement.check(pod, "n1").reason == ""
     show_agent(placement)
-    assert placement.check(pod, "n1").reason == "pinfold: the agent publishes no report"
+    assert placement.check(pod, "n1").reason == "pinfold: the agent publishes no report (see `kubectl pinfold nodes`)"
 
 
 def test_pinned_pod_with_the_agents_label_takes_its_room():

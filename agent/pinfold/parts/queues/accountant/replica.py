@@ -7,6 +7,11 @@ seen the cluster as of the takeover, because its watches may have stalled (`pinf
 * If the previous leader released the Lease, the new leader fetches the ledger from it. If the fetch fails, the new
   leader waits as long as it would after a crash.
 * If forwarding is disabled, no ledger is fetched. Instead, the previous leader waits before it releases the Lease.
+
+With the default timing, a failed fetch rejects growth for `durationSeconds` - `renewDeadlineSeconds` (5 seconds), and a crash for
+up to `durationSeconds` + `retrySeconds` (17 seconds). The Service sends requests to a crashed replica until Kubernetes marks it
+unready. A leader that loses its watches, or cannot write the ledger, becomes unready and releases the Lease. One that cannot save
+a node's report only shows the error in `/readyz?verbose`, and retries. Without a ledger, all replicas give the same answers.
 """
 
 from __future__ import annotations

@@ -14,6 +14,14 @@ Two rules keep any sequence of resizes within the bounds. Every total that the n
 
 Reserved amounts are summed for each queue and its ancestors, and updated with every change. All functions are pure:
 they read no clock and return a new ledger.
+
+Without these rules, as in KAI-Scheduler, two sequences exceed a limit although no requests overlap:
+
+* Up to Kubernetes 1.36, both sides of an unfinished move count as the pod's size. Under a limit of 8Gi, two containers go from
+  6Gi + 2Gi to 2Gi + 6Gi. Until the node has applied that, 6Gi + 6Gi is admitted. Here, growth is the new total minus the largest
+  of the desired, allocated and actual totals, so a decrease, a move and a return to the allocated size are always admitted.
+* A resource is not checked if its total is unchanged. A resize to 8 CPUs and 320Gi is infeasible, another pod takes the queue's
+  free CPUs, and a resize to 8 CPUs and 32Gi is then admitted. Here, that resize must fit with both its CPU and its memory.
 """
 
 from __future__ import annotations
@@ -191,7 +199,7 @@ def admit(
         reserved = ledger.reserved(directory).changed([before] if before else [], [rest]).added_to(charges, path)
     answer = decide_resize(old, new, directory, options, reserved, unchecked)
     if not answer.allowed and resize_infeasible(old):
-        note = "the pod's last resize was infeasible, so growth is measured from its allocated size"
+        note = "the pod's last resize was infeasible, so growth is measured from its allocated size; lower this request"
         return replace(answer, message=f"{answer.message}; {note}"), ledger
     is_checked = answer.reason in (ResizeReason.FITS, ResizeReason.NO_GROWTH)
     if not is_checked or not delta or answer.group is None or reservation is None:

@@ -1,6 +1,11 @@
 """Synchronization of the ledger with the pods: updating and releasing reservations, and rebuilding a lost ledger.
 
 The ledger, and the code that reserves quota for a single resize, are in `pinfold.parts.queues.accounting.ledger`.
+
+A reservation ends when the resize is not stored, when the pod is gone, or when the node has seen the resize
+(`status.observedGeneration`) and the pod is charged for the result. It also ends after `ledgerSeconds`, unless the pod still has
+the Infeasible condition of an earlier spec. What its current spec needs is then renewed until the node answers. Restoring the
+allocated size or deleting the pod stops the renewals, and the reservation expires after half to all of `ledgerSeconds`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,16 @@
 
 Input that is not understood is never treated as absent: an invalid Queue could have a limit, and an invalid pod could use
 quota. Such an object affects only the resizes whose result it could change.
+
+| input | growth cannot be checked in |
+| --- | --- |
+| an invalid or rejected Queue | that queue, its descendants, and the queues that share a bounded ancestor with it |
+| an invalid PodGroup or bound pod | its queue, and those that share a bounded ancestor; all bounded queues if it is unknown |
+| an invalid PriorityClass | all bounded queues |
+| KAI's Config is invalid, or listing it fails with a status other than 404 | all queues |
+
+A queue is bounded if it has a limit or quota that applies to the resize. Checks also stop while the accountant recovers from a
+stalled watch for more than 5 seconds. It detects a stall within 20 seconds.
 """
 
 from __future__ import annotations

@@ -1,5 +1,11 @@
 """Counts the GPUs of dynamic resource allocation (DRA) as KAI-Scheduler does, and adds them to nodes and pods.
 
+A pod has the GPUs of its ResourceClaim, or else of the ResourceClaimTemplate if a file has it. These are the `exactly` requests
+whose class has `gpu` in its name; `All` counts as 1, and `firstAvailable` as 0. A shared claim counts against the queue for each
+pod, and against the node once. A node has the devices of its ResourceSlices whose driver has `gpu` in its name. Classes and
+selectors are not matched to devices, and fractions are not kept off these GPUs. Both kinds are read from resource.k8s.io/v1, and
+are optional. Node reports have no claims.
+
 Source: KAI-Scheduler pkg/common/resources/dra.go and pkg/scheduler/cache/cluster_info.
 """
 

@@ -2,6 +2,10 @@
 
 Workloads exported from a cluster (with a UID or a status) are skipped, because the export includes their pods.
 Pod groups are derived in `pinfold.parts.queues.simulator.pod_grouper`.
+
+A workload has `replicas` pods, or `parallelism` (default 1) capped at `completions`, and none if it is suspended or paused. All
+pods of a StatefulSet count at once. A manifest of an unsupported kind makes the input incomplete, which is exit status 2.
+
 Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
 """
 

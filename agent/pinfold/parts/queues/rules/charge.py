@@ -3,6 +3,10 @@
 Amounts are exact integers in billionths of a CPU, byte or GPU. This is finer than any Kubernetes quantity, so sums have
 no rounding errors. The sums are converted to floats only for the queue rules. Adding or removing a pod takes time
 proportional to the depth of the queue tree.
+
+An init container that shrinks is charged its actual size until the node has applied that, also on Kubernetes 1.36, where
+KAI-Scheduler charges only its spec. Its infeasible increase stays charged on 1.36, and on any version if the container has not
+been created. A pod whose queue does not exist is not charged.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The division of the cluster's CPU, memory and GPUs into fair shares, level by level through the queue hierarchy.
 
 Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps. Here siblings are
-processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums (see
-`docs/optional/queues.md`).
+processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums.
 """
 
 from __future__ import annotations

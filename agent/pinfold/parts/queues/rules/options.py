@@ -15,7 +15,11 @@ HOST_ACTIONS = ("allocate", "reclaim")  # an agent moves no pod, and evicts none
 
 
 class Profile(StrEnum):
-    """The KAI-Scheduler version whose behavior is reproduced: v0.18.0, or v0.19.0, whose other name is `main`."""
+    """The KAI-Scheduler version whose behavior is reproduced: v0.18.0, or v0.19.0, whose other name is `main`.
+
+    v0.19.0 compares amounts with a tolerance, and distributes leftover units within a priority level first. It also supports
+    semi-preemptible pod groups, whose core pods (`minMember`, `minSubGroup`, `minNonPreemptible`) are never evicted.
+    """
 
     V0_18 = "0.18"
     MAIN = "main"

@@ -5,6 +5,8 @@ candidate (`keeps_victim`), and the scenario is valid as a whole (`reclaimable`)
 their ancestors just below the lowest common ancestor. Victims are evicted in the given order. KAI takes part of that
 order from a hash map, so its result can vary between runs.
 
+A queue is within its quota only if its CPU, memory and GPUs all are.
+
 Source: KAI-Scheduler plugins/proportion/reclaimable, and its design of in-quota reclaim by queue priority.
 """
 

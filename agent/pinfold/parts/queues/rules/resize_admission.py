@@ -5,7 +5,7 @@ increase must fit the limit of the pod group's queue and of every ancestor. For 
 fit their quotas. CPU is counted in whole millicores, and memory in whole bytes.
 
 Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize. Where the two
-differ, this module follows the code (docs/optional/queues.md). Checking pod-level requests is a pinfold extension.
+differ, this module follows the code. Checking pod-level requests is a pinfold extension.
 """
 
 from __future__ import annotations
@@ -362,6 +362,13 @@ def _format_rejection_message(pod: Pod, group: PodGroup, rejection: Rejection) -
     if rejection.mode is AdmissionMode.STRICT:
         return (
             f"{subject}: upsizes are blocked because the queue has a {bound} (blockUpsizeOnBoundedQueues); "
-            f"{held}, growth {delta}"
+            f"{held}, growth {delta}; create a larger pod instead"
         )
-    return f"{subject}: {held} + growth {delta} exceeds {bound}; {room if rejection.room else 'nothing'} more would fit"
+    message = (
+        f"{subject}: {held} + growth {delta} exceeds {bound}; {room if rejection.room else 'nothing'} more would fit"
+    )
+    if rejection.allocated + rejection.delta <= rejection.bound:  # only the reservations are in the way
+        return f"{message}; try again when the nodes have seen those resizes"
+    if rejection.bound_kind is BoundKind.QUOTA:
+        return f"{message}; raise the quota, or make the pod preemptible"
+    return message

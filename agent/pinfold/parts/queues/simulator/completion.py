@@ -1,6 +1,10 @@
 """Infers the PodGroups and PriorityClasses that are missing from the input, and reports each assumption that it makes.
 
 The inferred PodGroups are built by `pinfold.parts.queues.simulator.pod_grouper`.
+
+KAI's classes `train` (50), `build-preemptible` (75), `build` (100) and `inference` (125) are assumed to exist, unless the input
+has all classes of a cluster, which `system-cluster-critical` indicates.
+
 Source: KAI-Scheduler pkg/podgrouper/pod_controller.go, deployments/kai-scheduler/templates/priorityclasses.
 """
 

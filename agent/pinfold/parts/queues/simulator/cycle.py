@@ -7,6 +7,10 @@
 4. Run the action: place pods on free capacity (allocate), move running pods (consolidate), evict pods of other
    queues (reclaim), or evict lower-priority pods in the same queue (preempt). The last three try each job once and
    find victims through `pinfold.parts.queues.simulator.victims`. Evicted pods are pending again from the next cycle.
+5. Evict the gangs that run with fewer pods than their minimum.
+
+Allocate also uses the capacity that terminating pods will release. Victims are scheduled again together with the pending job, so
+a victim can stay, move, or take the capacity back. A queue's own minimum runtime takes precedence over the shard's default.
 
 Source: KAI-Scheduler pkg/scheduler/actions.
 """

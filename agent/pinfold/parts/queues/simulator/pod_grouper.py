@@ -1,5 +1,16 @@
 """The PodGroup that KAI-Scheduler's pod grouper creates for a pod and its owner.
 
+Each property comes from the first of its sources. A label or annotation of the owner takes precedence over the pod's.
+
+* Queue: the queue label, the label `project`, `default-queue`.
+* Priority class: the label `priorityClassName`, the pod's spec, the global default. If that class does not exist: the default for
+  the owner's kind, and then `inference` for a Deployment and `train` for other kinds.
+* Preemptibility: the label, the default for the owner's kind, a priority below 100.
+* Minimum members: the annotation of a Job or Deployment, or with profile 0.19 of a Parallel StatefulSet; otherwise 1.
+* Topology: the annotations of the owner only.
+
+With `gangScheduleDeployment: false`, each pod of a Deployment has its own group.
+
 Source: KAI-Scheduler pkg/podgrouper (defaultgrouper, job, deployment, statefulset, cronjobs, podjob). Which pods need
 a group is decided in `pinfold.parts.queues.simulator.completion`.
 """

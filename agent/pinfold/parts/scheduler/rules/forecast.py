@@ -4,6 +4,9 @@ Every admission and release is the agent's own decision (rebuilt_state.py). This
 The agent admits pods in the order of their bindings, but can release a pod earlier or later than the watch shows: one pass
 releases before it admits, and a release waits for the pod's containers. A pod with devices is admitted only when the kubelet has
 reported them, so later pods can overtake it. A new pod must fit in all of these orders.
+
+In scope `container`, more room can move a pod's first container to the NUMA node that its second one needs. The orders cover
+terminating pods, but not a pod that ends without notice just after the binding.
 """
 
 from __future__ import annotations
@@ -24,7 +27,15 @@ from pinfold.occupancy.annotations.admission_inputs import AdmissionInputs
 from pinfold.occupancy.annotations.allocation_details import AllocationDetails
 from pinfold.occupancy.annotations.allocations import WAITING, Allocation
 from pinfold.parts.scheduler.rules.rebuilt_state import RebuiltState
-from pinfold.parts.scheduler.rules.room import NO_DEVICES, NO_NUMA_NODE, SPLIT_WASTE, NUMARoom, Verdict, find_free_cpus
+from pinfold.parts.scheduler.rules.room import (
+    NO_DEVICES,
+    NO_NUMA_NODE,
+    SEE_FIT,
+    SPLIT_WASTE,
+    NUMARoom,
+    Verdict,
+    find_free_cpus,
+)
 from pinfold.parts.scheduler.rules.shapes import Needs, Shape, find_needs
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.memorymanager.tables import charged_blocks
@@ -32,9 +43,10 @@ from pinfold.policies.rejection import TopologyAffinityError
 from pinfold.reconcile.devices.assigned import requested_tokens
 from pinfold.reconcile.tokens.device_choice import Prediction, list_device_requests
 
-AWAITS_REPORT = "pinfold: the node's next report is needed"
-AWAITS_CLAIMS = f"{AWAITS_REPORT}, because the CPUs of a pod with resource claims cannot be foreseen"
-PREEMPTING = "pinfold: the room is kept for a preempting pod"
+_NEEDS_REPORT = "pinfold: the node's next report is needed"
+AWAITS_REPORT = f"{_NEEDS_REPORT} (wait until its pods have been resized or replaced)"
+AWAITS_CLAIMS = f"{_NEEDS_REPORT}, because the CPUs of a pod with resource claims cannot be foreseen (wait)"
+PREEMPTING = "pinfold: the room is kept for a preempting pod (wait)"
 _NEW = "new"  # the UID of the pod to place
 _MAX_ORDERS = 32
 _MAX_PERMUTED = 3  # if more pods end, only the first of them is varied
@@ -386,4 +398,4 @@ def _describe_rejection(found: Prediction) -> str:
     if found.is_rejected_by_kubelet:
         return NO_DEVICES
     reason = found.verdict.reason
-    return NO_NUMA_NODE if reason == TopologyAffinityError.reason else f"pinfold: {reason}"
+    return NO_NUMA_NODE if reason == TopologyAffinityError.reason else f"pinfold: {reason} {SEE_FIT}"

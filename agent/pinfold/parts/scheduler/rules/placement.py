@@ -1,4 +1,13 @@
-"""The scheduler extender's view of the cluster, and its answers. ../cluster.py feeds it, and serializes the calls."""
+"""The scheduler extender's view of the cluster, and its answers. ../cluster.py feeds it, and serializes the calls.
+
+A preemption is allowed only if the pod is then certain to fit: after the node's waiting resizes and unplaced pods, and whichever
+devices the kubelet chooses. No other victims are tried. If the pod was already nominated for a node, kube-scheduler keeps that
+node's free CPUs for it meanwhile. On a node that publishes only totals, nothing is preempted, and only a report frees room.
+
+The chart's backoff of 15 to 120 s lets new pods go before a backlog, unless trying the backlog takes longer. A pod waits for the
+whole backoff only after an error, such as a try while the extender is down, or while the scheduler is never idle. Among pods that
+have waited, priority decides only for the nodes that the extender has rejected.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +57,11 @@ SCHEDULER_NAME = "pinfold"
 MAX_FEASIBLE = 50  # `filter` stops after this many nodes that can pin the pod, because an admission takes about 0.3 ms
 MAX_SCORE = 10  # MaxExtenderPriority of the extender API
 UNREPORTED_SECONDS = 30.0  # how long an event is expected to reach the watch and the node's report
-UNREADABLE = "pinfold: the agent's report cannot be read"
-NO_REPORT = "pinfold: the agent publishes no report"
-BINDING_VOLUMES = "pinfold: the room is kept for a pod whose volumes are being bound"
-HIGHER_PRIORITY = "pinfold: the room is kept for a pod of higher priority"
+SEE_NODES = "(see `kubectl pinfold nodes`)"
+UNREADABLE = "pinfold: the agent's report cannot be read (see the extender's log)"
+NO_REPORT = f"pinfold: the agent publishes no report {SEE_NODES}"
+BINDING_VOLUMES = "pinfold: the room is kept for a pod whose volumes are being bound (wait up to ten minutes)"
+HIGHER_PRIORITY = "pinfold: the room is kept for a pod of higher priority (wait)"
 PRIORITY_SECONDS = 10.0  # how long a woken pod keeps its room from pods of lower priority
 VOLUME_SECONDS = 630.0  # the scheduler waits up to ten minutes for a volume
 DEMAND_SECONDS = 60.0  # a pod that is pending for longer, and not because of the extender, does not wait for CPUs
@@ -652,8 +662,8 @@ def _find_unavailability(name: str, node: _Node, now: float) -> str:
     pods = {name: max(agents, key=lambda each: (not each.not_running, each.ready))} if agents else {}
     found = Fleet({name: published} if published is not None else {}, pods, "", now).get_node(name)
     if found.health in (AgentHealth.DOWN, AgentHealth.NOT_READY, AgentHealth.STALE):
-        return f"pinfold: the agent is {found.health}"
+        return f"pinfold: the agent is {found.health} {SEE_NODES}"
     if published is None:
         return NO_REPORT if agents else ""
     mode = published.status.mode if published.status is not None else AgentMode.ENFORCING
-    return "" if mode is AgentMode.ENFORCING else f"pinfold: the agent is {mode}"
+    return "" if mode is AgentMode.ENFORCING else f"pinfold: the agent is {mode} {SEE_NODES}"

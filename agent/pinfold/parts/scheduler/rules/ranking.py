@@ -1,4 +1,9 @@
-"""Ranks the nodes that can pin a pod. Packing keeps room for large pods but none for resizes, so it depends on the load."""
+"""Ranks the nodes that can pin a pod. Packing keeps room for large pods but none for resizes, so it depends on the load.
+
+While under 45% of the offered nodes' exclusive CPUs are in use, all NUMA nodes with room for a resize are equal. From 45%, the
+fullest on which two CPUs stay free wins. The fullest of all wins from 70%, from 80% counting the pending pods, or from 45% if the
+whole cluster has 70%.
+"""
 
 from __future__ import annotations
 

@@ -15,9 +15,11 @@ from pinfold.policies.topologymanager.options import TopologyPolicyName
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 
 # The scheduler groups nodes by their reason in the pod's Event, so a reason names nothing that differs between nodes.
-NO_CPUS = "pinfold: too few free exclusive CPUs"
-NO_NUMA_NODE = "pinfold: no NUMA node has enough room"
-NO_DEVICES = "pinfold: the kubelet cannot assign the pod's devices"
+# It joins the reasons with commas, so a remedy is in parentheses.
+SEE_FIT = "(see `kubectl pinfold fit`)"
+NO_CPUS = f"pinfold: too few free exclusive CPUs {SEE_FIT}"
+NO_NUMA_NODE = f"pinfold: no NUMA node has enough room {SEE_FIT}"
+NO_DEVICES = f"pinfold: the kubelet cannot assign the pod's devices {SEE_FIT}"
 SPLIT_WASTE = 10_000  # more than the CPUs of any NUMA node
 _SINGLE, _RESTRICTED = TopologyPolicyName.SINGLE_NUMA_NODE, TopologyPolicyName.RESTRICTED
 

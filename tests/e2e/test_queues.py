@@ -20,12 +20,13 @@ from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, member, 
 from tests.e2e.workloads import ONE_CPU, pod
 from tests.harness.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
+from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("queues"), pytest.mark.timeout(1200)]
 
 REPLICAS = (*SYSTEM, "--selector=app.kubernetes.io/name=pinfold-queues")
 RACE_LIMIT = 100
-SECURITY = REPOSITORY / "docs/guides/security.md"
+PAGE = REPOSITORY / "docs/optional/queues.md"
 OWNER, POD_GROUPER = "--as=owner", "--as=system:serviceaccount:anywhere:pod-grouper"
 KEPT = "needs the permission to update PodGroups"
 
@@ -131,12 +132,12 @@ def queue_policy(cluster, worker, accounts):
 
 def leave_queue(cluster):
     """Run the manual's command that takes `worker` out of its queue as OWNER, and return its output or error."""
-    command = snippet(SECURITY, "bash", "kubectl annotate").strip()
+    (command,) = bash_blocks("queues.md", "Keep pods in their queues")
     return cluster.run("bash", "-c", f"{command} {OWNER}", check=False)
 
 
 def test_policy_keeps_a_pod_within_its_queue_limit(cluster, queue_policy):
-    start, end = snippet(SECURITY, "text", KEPT).split("...")
+    start, end = snippet(PAGE, "text", KEPT).split("...")
     denial = leave_queue(cluster)
     assert denial.startswith(start)
     assert denial.endswith(end)

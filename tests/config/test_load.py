@@ -386,3 +386,43 @@ def test_key_without_a_value_is_reported_as_such(tmp_path: Path, text: str, said
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, text)
     assert str(refused.value).endswith(f".yaml:{said}")
+
+
+@pytest.mark.parametrize("text", ["", "node: {}\npodResources: {}\nenforcement: {}\n"])
+@pytest.mark.parametrize(
+    ("flag", "key"),
+    [
+        ("nosuch.key=1", "nosuch"),
+        ("node.nosuch.key=1", "node.nosuch"),
+        ("node.maxPods.key=1", "node.maxPods"),
+        ("reservedMemory.0.numaNode=1", "reservedMemory"),
+        ("podResources.clients.a.group=wheel", "podResources.clients.a.socket"),
+        ("enforcement.eviction.afterSeconds=5", "enforcement.eviction"),
+    ],
+)
+def test_error_in_a_section_that_a_flag_creates_names_the_flag(tmp_path: Path, text: str, flag: str, key: str) -> None:
+    with pytest.raises(ConfigError) as refused:
+        loaded(tmp_path, text, flag)
+    assert str(refused.value).startswith(f"flag: {key}: ")
+
+
+@pytest.mark.parametrize(
+    ("drop_in", "said"),
+    [
+        ("nosuch:\n  key: 1\n", "a.yaml:1: nosuch: "),
+        ("nosuch.key: 1\n", "a.yaml:1: nosuch.key: "),
+        ("node:\n  nosuch:\n    key: 1\n", "a.yaml:2: node.nosuch: "),
+        ("podResources:\n  clients:\n    a: {group: wheel}\n", "a.yaml:3: podResources.clients.a.socket: "),
+    ],
+)
+def test_error_in_a_drop_in_names_the_drop_in(tmp_path: Path, drop_in: str, said: str) -> None:
+    with pytest.raises(ConfigError) as refused:
+        loaded(tmp_path, "node: {}\npodResources: {}\n", "node.maxPods=7", a=drop_in, b="node: {root: /}\n")
+    assert said in str(refused.value)
+
+
+def test_flag_is_the_origin_of_the_map_that_it_creates_but_not_of_other_keys(tmp_path: Path) -> None:
+    found = loaded(tmp_path, "", "cpuManagerPolicyOptions.nosuch=true", "state.directory=/s")
+    assert found.find_key_origin("state.kubeletFiles") == "default"
+    error = found.locate(ConfigError("unsupported").for_keys("cpuManagerPolicyOptions"))
+    assert str(error) == "flag: cpuManagerPolicyOptions: unsupported"

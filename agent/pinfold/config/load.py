@@ -60,8 +60,10 @@ class LoadedConfig:
     def find_key_origin(self, key: str) -> str:
         """Return where a key was set: "FILE:LINE", "flag" or "default".
 
-        A key with no recorded origin inherits the origin of its nearest parent key.
+        A key with no recorded origin has that of a key inside it, or else that of its nearest parent key.
         """
+        if origin := _find_own_origin(self.origins, key):
+            return origin
         while key:
             if key in self.origins:
                 return self.origins[key]
@@ -119,7 +121,7 @@ def load(
             if key in origins
         )
         origins = {key: where for key, where in origins.items() if not _is_overridden(key, document)}
-        origins |= {key: f"{file}:{each.line}" for key, each in lines.items()}
+        origins |= {key: f"{file}:{each.key_line or each.line}" for key, each in lines.items()}
         blanks |= {key: origins[key] for key, each in lines.items() if each.is_blank}
         values = merged
     given = {**values, **(flags or {})}
@@ -157,6 +159,21 @@ def load(
         files.read,
         tuple(overridden),
     )
+
+
+def _find_own_origin(origins: Mapping[str, str], key: str) -> str:
+    """Return the origin of a key, or else of a key inside it, or "". The flag `a.b=1` creates `a`, but records only `a.b`."""
+    inner = (origin for each, origin in origins.items() if each.startswith(f"{key}."))
+    return origins.get(key) or next(inner, "")
+
+
+def _find_error_origin(origins: Mapping[str, str], key: str) -> str:
+    """Return the origin of an invalid key. For a missing key, return that of the section which lacks it."""
+    while key:
+        if origin := _find_own_origin(origins, key):
+            return origin
+        key = key.rpartition(".")[0]
+    return "default"
 
 
 def _find_replaced_keys(before: Mapping[str, Any], after: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
@@ -243,7 +260,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> list[s
             what = f"the value is missing; {_EXPECTED_TYPES.get(fault['type'], what)}"
         if isinstance(cause, CrossSectionError):
             key, what = cause.key, cause.why
-        where = LoadedConfig(Config(), origins).find_key_origin(key)
+        where = _find_error_origin(origins, key)
         # omit the value if it is a whole section, which would be too long
         given = (
             ""

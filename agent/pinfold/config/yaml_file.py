@@ -34,7 +34,7 @@ def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], 
     Raises ConfigError with the file name and line.
     """
     values, lines = read_yaml_lines(path, as_kubelet=as_kubelet)
-    return values, {key: each.line for key, each in lines.items()}
+    return values, {key: each.key_line or each.line for key, each in lines.items()}
 
 
 def read_yaml_lines(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], dict[str, Lines]]:

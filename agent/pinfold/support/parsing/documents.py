@@ -74,6 +74,7 @@ class Lines:
     line: int
     members: dict[str, Lines] = field(default_factory=dict)
     is_blank: bool = False  # no value is written, as in `key:`
+    key_line: int = 0  # for a YAML mapping or list, the line of its key, which can be above `line`; otherwise 0
 
     def find(self, path: str) -> int:
         """Return the line number of a field such as "spec.containers[0].name".
@@ -401,6 +402,7 @@ class _UnfinishedCollection:
     items: list[Value] = field(default_factory=list)
     merged_keys: set[str] = field(default_factory=set)  # those in `mapping` that only a `<<` has set
     key: str | None = None  # the key whose value comes next
+    key_line: int = 0
     key_merges: bool = False
     size: int = 1
     depth: int = 1
@@ -451,9 +453,8 @@ class _YamlValueBuilder:
                 raise DocumentError(line, "a key must be a string")
             if len(self._open) >= MAX_DEPTH:
                 raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
-            self._open.append(
-                _UnfinishedCollection(event.anchor, Lines(line), isinstance(event, yaml.MappingStartEvent))
-            )
+            lines = Lines(line, key_line=self._open[-1].key_line if self._open else 0)
+            self._open.append(_UnfinishedCollection(event.anchor, lines, isinstance(event, yaml.MappingStartEvent)))
         elif isinstance(event, yaml.CollectionEndEvent):
             done = self._open.pop()
             value = done.mapping if done.is_mapping else done.items
@@ -499,7 +500,7 @@ def _set_current_mapping_key(
     parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, allow_duplicate_keys: bool
 ) -> None:
     key = event.value
-    parent.key = key
+    parent.key, parent.key_line = key, line
     parent.key_merges = key == "<<" and (event.implicit[0] or event.tag == _TAG + "merge")  # yq writes that tag
     if key in parent.merged_keys:
         parent.merged_keys.remove(key)

@@ -227,3 +227,19 @@ def test_pod_name_has_no_gap_on_a_phone(agent: Agent, browser: Browser) -> None:
         "return [box(start.nextSibling).left - text.right, start.firstChild.getBoundingClientRect().bottom <= text.top + 3]"
     )
     assert (abs(gap) < 1, is_above) == (True, True)
+
+
+def test_shared_pool_is_not_cut_on_a_phone(tmp_path: Path) -> None:
+    if why := missing():
+        pytest.skip(why)
+    memory = {"memoryManagerPolicy": "Static", "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100Mi"}}]}
+    with running(tmp_path, http={"port": reserve_port()}, **memory) as agent, browsing(tmp_path) as browser:
+        agent.manifest("web", pod_text("web", "500m"))
+        agent.until_pod("web")
+        for width in (390, 320):
+            metrics = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+            browser.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})
+            browser.open(address(agent))
+            cell = "const cell = document.querySelector('td.cpus-column');"
+            shown = browser.run(f"{cell} return [cell.innerText, cell.scrollWidth > cell.clientWidth]")
+            assert shown == ["shared pool", False]

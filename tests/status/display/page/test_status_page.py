@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import itertools
+import math
 import re
 
 import pytest
@@ -105,6 +107,23 @@ def test_every_owner_style_is_distinct() -> None:
     owners = {selector: look for selector, look in looks.items() if ".owner-" in selector}
     assert len(owners) == len(set(owners.values())) == OWNER_LOOKS
     assert all("fill:" in look for look in owners.values())
+
+
+def convert_to_oklab(color: str) -> list[float]:
+    """Return the coordinates of `rrggbb` in Oklab, where a distance approximates the perceived difference."""
+    linear = [((byte / 255 + 0.055) / 1.055) ** 2.4 for byte in bytes.fromhex(color)]
+    to_cones = ((0.4122, 0.5363, 0.0514), (0.2119, 0.6807, 0.1074), (0.0883, 0.2817, 0.6300))
+    to_lab = ((0.2105, 0.7936, -0.0041), (1.9780, -2.4286, 0.4506), (0.0259, 0.7828, -0.8087))
+    cones = [math.cbrt(sum(a * b for a, b in zip(row, linear, strict=True))) for row in to_cones]
+    return [sum(a * b for a, b in zip(row, cones, strict=True)) for row in to_lab]
+
+
+@pytest.mark.parametrize("theme", [0, 1], ids=["light", "dark"])
+def test_no_two_hues_look_alike(theme: int) -> None:
+    fills = re.findall(r"\.owner-\d+[^{}]*\{fill:#(\w{6})", owner_fills(".x").split("@media")[theme])
+    assert len(fills) == HUES
+    for one, other in itertools.combinations(fills, 2):
+        assert math.dist(convert_to_oklab(one), convert_to_oklab(other)) > 0.08, (one, other)
 
 
 def test_rejection_shows_requested_free_and_allocated_resources() -> None:

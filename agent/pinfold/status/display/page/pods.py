@@ -115,7 +115,7 @@ def _render_pinned_row(pod: PodEntry, color: str, cpus_by_numa_node: Mapping[int
     return (
         f"<tr {render_search_attributes(pod, 'pinned')} {render_highlight_attributes(f'row {format_pod_name(pod)}', cpus)}>"
         + _render_name_cell(pod, color)
-        + _render_cell("cpus", str(cpus) or "shared pool")
+        + _render_cell("cpus", str(cpus) or "shared pool", None if cpus else '<span class="words">shared pool</span>')
         + _render_cell("numa", str(CPUSet.of(nodes)))
         + _render_cell("containers", ", ".join(text for _, text in containers), ", ".join(spans))
         + _render_cell("memory", _describe_memory(blocks))

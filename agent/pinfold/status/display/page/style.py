@@ -62,6 +62,7 @@ text-decoration:inherit}.pods td.state-column{white-space:normal}
 .pods .pill{font-size:12px;line-height:17px;padding:0 8px;border-radius:9px;max-width:100%;overflow-wrap:anywhere}
 .pod-column{width:var(--name-width)}.cpus-column{width:13%}.numa-column{width:6%}.memory-column{width:10%}.state-column{width:14%}
 .qos-column{width:10%}td.cpus-column{font-family:ui-monospace,Menlo,'DejaVu Sans Mono',monospace;font-size:13px}
+.cpus-column .words{font-family:system-ui,sans-serif;white-space:normal}
 [data-cpus]{transition:background .1s}[data-cpus].on{background:color-mix(in srgb,var(--lit) 16%,transparent)}
 rect.idle{fill-opacity:.3}rect.idle+text{text-decoration:line-through}
 .map rect.awaited:not(.lit),svg.swatch rect.awaited{fill-opacity:.3;stroke:#e08a00;stroke-width:4;stroke-dasharray:none}

@@ -15,10 +15,11 @@ from pinfold.commands.declarations.config import check
 from release.chart import CHART, ROOT
 from tests.chart.helm import helm, objects_by_name
 from tests.harness.agents import TWO_SOCKETS
+from tests.release.earlier import COMMITS
 
 pytestmark = pytest.mark.real
 STORED = {path.parent.name.removeprefix("stored-"): path for path in sorted(ROOT.glob("fixtures/stored-*/chart"))}
-EARLIER = sorted(set(re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.M)) - {__version__})
+EARLIER = list(COMMITS)
 USER_VALUES = [
     pytest.param(version, values, id=f"{version}-{name}")
     for version, path in STORED.items()
@@ -41,6 +42,8 @@ def with_defaults_of(version, directory):
 
 
 def test_every_release_with_a_chart_has_stored_values():
+    packaged = re.findall(r"^pinfold \((\S+)\)", (ROOT / "debian/changelog").read_text(), re.M)
+    assert set(packaged) - set(EARLIER) == {__version__}
     assert ["0.1.0", *STORED] == EARLIER
 
 

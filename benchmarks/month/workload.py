@@ -1,6 +1,6 @@
 """The cluster's side of a month: the controllers, the scheduler and the kubelet, which count only the node's totals.
 
-Times are in hours. docs/reference/performance.md states these assumptions beside the results.
+Times are in hours. benchmarks/README.md states these assumptions.
 """
 
 from __future__ import annotations

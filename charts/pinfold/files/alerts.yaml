@@ -87,7 +87,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.writer }} keeps changing cgroups of {{ or $labels.node $labels.instance }}"
-          description: "Two programs manage the same cgroups. The status page lists the last repairs."
+          description: "Two programs manage the same cgroups. The status page lists the last repairs. The agent reverts every change, but does not count a CFS quota that matches the pod's size, or the writes of a resize. A change that looks like a resize counts only if no resize follows within 10 seconds."
       - alert: PinfoldIsolationGapLong
         expr: histogram_quantile(0.99, sum by (node, instance, le) (rate(pinfold_isolation_gap_seconds_bucket[10m]))) > 0.25
         for: 20m

@@ -1,4 +1,4 @@
-"""The README starts with a resize, and with two one-line commands."""
+"""The README starts with two one-line commands, and a resize."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_first_two_code_blocks_each_contain_one_command() -> None:
 
 
 def test_resize_is_an_excerpt_of_the_guide_that_the_cluster_tests_run() -> None:
-    first_screen = README.read_text(encoding="utf-8").partition("```")[0]
+    first_screen = README.read_text(encoding="utf-8").partition("\n## ")[0]
     commands = re.findall(r"^    (?:\$ |(?=  ))(.*)", first_screen, re.MULTILINE)
     output = re.findall(r"^    ([^$ ].*)", first_screen, re.MULTILINE)
     assert any(line.startswith("kubectl patch") for line in commands)

@@ -55,8 +55,8 @@ def known_gates() -> frozenset[str]:
 def similar_gates_pattern() -> str:
     """Return a regular expression that matches the names of `known_gates` and their likely misspellings.
 
-    It allows any case, a missing or extra plural, and a typo in one word. The other Kubernetes gates differ by whole
-    words, so no list of them is needed. This is a regular expression so that the Helm chart's schema can use it too.
+    It allows any case, separators, a missing or extra plural, and a typo in one word. The other Kubernetes gates differ
+    by whole words, so no list of them is needed. This is a regular expression so that the Helm chart's schema can use it too.
     """
     variants = []
     for gate in sorted(known_gates()):
@@ -65,7 +65,7 @@ def similar_gates_pattern() -> str:
             kept = (len(word) - 1) // 2  # a typo leaves the start or the end of the word intact
             rest = f".{{{len(word) - kept - 1},{len(word) - kept + 1}}}"
             typo = f"({word[:kept]}{rest}|{rest}{word[len(word) - kept :]})"
-            variants.append("s?".join([*words[:index], typo, *words[index + 1 :], ""]))
+            variants.append("s?[-_]?".join([*words[:index], typo, *words[index + 1 :]]) + "s?")
     return f"(?i)^({'|'.join(variants)})$"
 
 

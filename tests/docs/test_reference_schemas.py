@@ -56,7 +56,8 @@ def test_schema_is_valid_and_describes_every_field(validator):
 def shipped_configurations():
     texts = [path.read_text() for name in ("systemd", "examples") for path in (ROOT / name).rglob("*config*.yaml")]
     texts += [block for page in PAGES for block in fenced(page, "yaml")]
-    documents = (each for text in texts for each in yaml.safe_load_all(text))
+    documents = [each for text in texts for each in yaml.safe_load_all(text)]
+    documents += (yaml.safe_load(path.read_text())["config"] for path in (ROOT / "charts/pinfold").glob("values*.yaml"))
     return [each for each in documents if isinstance(each, dict) and each.keys() <= Config.model_fields.keys()]
 
 

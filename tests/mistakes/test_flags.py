@@ -40,10 +40,11 @@ EXCEPTIONS = {
     rf"exec .*{_VALUE}": "the agent looks up the pod and the container only if it manages cgroups",
     r"run .*: \./try: |gather .*: \w+\.tar\.gz: ": "the command creates this path, and prints it",
     r"checkpoint export .* --apply: 1\.36: ": "it would change this machine; the same mistakes are made with --plan",
-    rf"queues check-resize --server .*{_VALUE}": "no test may contact another address; the same mistakes are made with a file",
+    rf"queues \S+ --server .*{_VALUE}": "no test may contact another address; the same mistakes are made with a file",
     r"queues check-resize .*: main\.cpu=[0-9]+(Gi|999)$": "it is a valid amount, and the answer shows it in CPUs",
     r"queues serve .*kubeconfig=(?i:f[a-z]*)$": "FILE is a placeholder; test_configuration.py has a missing kubeconfig",
     r".*: -o: option \w+: -o\w$": "`-oo` is `-o o`, and the usage error names the word after it",
+    r"run -v: -v: option \w+: -v\w$": "`-vs` is `-v -s`, and the usage error names `-s`",
 }
 PIN_EXCEPTIONS = {
     r"pin --container .*: db: value": "the container does not exist yet, so any name is valid; the output repeats it",

@@ -10,7 +10,7 @@ import pytest
 
 from pinfold.commands.cli import COMMANDS
 from pinfold.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
-from release.reference import DOCS, REFERENCE, ROOT, commands, limits
+from release.reference import DOCS, REFERENCE, ROOT, commands, grpc, limits
 from release.reference.__main__ import PAGES, main
 from release.reference.markdown import fill_regions, fold_repeated_keys, link_pages, table
 from tests.docs.pages import anchors
@@ -20,8 +20,10 @@ REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter
 
 @pytest.fixture(autouse=True)
 def _without_protoc(monkeypatch):
-    """The default suite does not install protoc. `make lint` checks the page that needs it."""
-    monkeypatch.delitem(PAGES, "reference/api.md")
+    """The default suite does not install protoc, so the regions that need it stay as they are. `make lint` checks them."""
+    pattern = r"<!-- BEGIN GENERATED (node|podresources|queues) .*?-->\n\n(.*?)\n\n<!-- END GENERATED -->"
+    committed = dict(re.findall(pattern, (REFERENCE / "api.md").read_text(), re.DOTALL))
+    monkeypatch.setattr(grpc, "regions", lambda: committed)
 
 
 def test_committed_reference_is_up_to_date(capsys):

@@ -229,7 +229,8 @@ def test_memory_is_waited_for_on_a_node_that_pins_no_cpus(config, build):
 
 
 def test_agent_publishes_the_fields_that_the_reference_shows():
-    (shown,) = map(json.loads, fenced(REFERENCE, "json"))
+    section = REFERENCE.read_text().partition("\n### The status of a pod\n")[2].partition("\n#")[0]
+    (shown,) = (json.loads(block) for block in fenced(REFERENCE, "json") if block in section)
     pod = replace(named("db", guaranteed("4", name="main")), uid=shown["uid"], generation=3)
     document = Worker(small(), pod).pod("db")
     assert shown.items() <= json.loads(document["metadata"]["annotations"][STATUS_ANNOTATION]).items()

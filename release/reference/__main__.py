@@ -7,11 +7,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from release.reference import DOCS, commands, configuration, grpc, limits, metrics, schemas
+from release.reference import DOCS, commands, configuration, grpc, http, limits, metrics, schemas
 from release.reference.markdown import fill_regions
 
 PAGES = {
-    "reference/api.md": lambda: grpc.regions() | schemas.regions(),
+    "reference/api.md": lambda: grpc.regions() | http.regions() | schemas.regions(),
     "reference/commands.md": commands.regions,
     "reference/configuration.md": configuration.regions,
     "reference/limits.md": limits.regions,

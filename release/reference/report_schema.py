@@ -79,7 +79,7 @@ def report_schema() -> Schema:
         allocatable=_field(
             _RESOURCES,
             "Capacity minus pinfold's reservations. Memory excludes hugepages. On Kubernetes, the kubelet admits pods by the "
-            "Node's `status.allocatable`, which can differ; see [the guide](../guides/occupancy.md).",
+            "Node's `status.allocatable`, which can differ; see [the guide](../guides/occupancy.md#find-room-in-a-cluster).",
         ),
         reserved=_field(_RESOURCES, "Capacity minus allocatable."),
         totals=_field(
@@ -178,7 +178,7 @@ def _pod() -> Schema:
         degraded=_field(_STRING, "Why the pod's allocation does not match its size or policy."),
         shortage=_field(
             _ref("Shortage"),
-            "Present while the pod has [less than it was granted](../guides/occupancy.md), whatever `resize.state` is.",
+            "Present while the pod has [less than it was granted](../guides/occupancy.md#shortages), whatever `resize.state` is.",
         ),
         containers=_field(_list(_ref("Container")), "The pod's containers."),
     )

@@ -1,4 +1,4 @@
-"""Startup with a state that was saved for another machine or configuration (the table in docs/guides/troubleshooting.md).
+"""Startup with a state that was saved for another machine or configuration (see `RepairRule`).
 
 tests/policy/test_repair_*.py test what each rule detects; these tests cover what the agent does with it. Safe steps are
 applied automatically and running pods are not touched. Other steps stay pending across restarts until they are applied or the

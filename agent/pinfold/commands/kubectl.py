@@ -204,10 +204,11 @@ def fit(flags: _GlobalFlags, /, **options: Any) -> int:
 
     FILE contains Pods, or workloads such as Deployments, Jobs and RayClusters. Each pod template is
     checked independently, and nothing is created or reserved. The exit status is 1 if any replica cannot be pinned.
+    Otherwise, it is 2 if no pod can be checked, or if a workload that requests resources cannot be checked.
 
     -f may be repeated. Each row shows whether one pod fits on that node, and `-o name` prints only the nodes that fit. The
-    summary on standard error covers all replicas, including those that already run, or all eligible nodes for a DaemonSet. The
-    default scheduler can still choose a node that does not fit.
+    summary on standard error covers all replicas, or all eligible nodes for a DaemonSet. Replicas that already run are not
+    subtracted. The default scheduler can still choose a node that does not fit.
 
     The command checks the node selector, node affinity, taints and allocatable resources, predicts the kubelet's choice of
     devices, and runs the agent's admission. It does not check ephemeral storage or quotas. To apply LimitRanges and mutating

@@ -126,6 +126,9 @@ class ProblemReporter:
     def report_pending_changes(self, changes: str) -> None:
         """Report the agent as not ready while a configuration, topology or mode change is pending.
 
+        The change is retried every second. A restart can lose a pending pause or release, and a failed
+        `pinfold checkpoint repair` is not retried.
+
         changes: a description of the pending changes; empty if there are none.
         """
         reason = Problem(

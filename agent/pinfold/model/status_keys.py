@@ -36,7 +36,7 @@ PodNote = Literal[
 class ProblemEntry(TypedDict):
     """The fields of one problem."""
 
-    kind: Annotated[str, "The problem's [kind](metrics.md)."]
+    kind: Annotated[str, "The problem's [kind](metrics.md#agent)."]
     pods: Annotated[list[str], "The pods that it concerns. `?/?` is one whose name cannot be read."]
     files: Annotated[list[str], "The files that it concerns."]
     remedy: Annotated[str, "What to do."]
@@ -153,7 +153,9 @@ class IdleCPUsField(TypedDict, total=False):
 class PreferenceFields(TypedDict, total=False):
     """The fields of a pod with CPU preferences."""
 
-    cpuPreferences: Annotated[str, "The [CPU preferences](../guides/cpus.md) that it was granted."]
+    cpuPreferences: Annotated[
+        str, "The [CPU preferences](../guides/cpus.md#choose-which-cpus-a-workload-gets) that it was granted."
+    ]
     unmetPreferences: Annotated[str, "Which preferences are not met, and why."]
 
 
@@ -206,14 +208,19 @@ class OptionalPodFields(TypedDict, total=False):
     """The fields that a pod has only if they apply."""
 
     waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
-    claimedDevices: Annotated[list[ClaimedDeviceEntry], "The devices of its [claims](../guides/gpus.md)."]
+    claimedDevices: Annotated[
+        list[ClaimedDeviceEntry], "The devices of its [claims](../guides/gpus.md#resource-claims-dra)."
+    ]
     unit: Annotated[str, "The service of a [pin](../guides/systemd.md)."]
     workloadState: Annotated[str, "`running`, `stopped` or `failed`, for a pin whose cgroups can be read."]
     memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
     splitInMemoryGroup: Annotated[
         str, "How its [CPUs are split](../guides/memory.md#pods-that-need-several-numa-nodes)."
     ]
-    loweredQuotas: Annotated[str, "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md)."]
+    loweredQuotas: Annotated[
+        str,
+        "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md#are-pinned-containers-throttled).",
+    ]
     readings: Annotated[dict[str, InterferenceEntry], INTERNAL]  # see `attach_measurements_to_pods`
 
 
@@ -276,7 +283,7 @@ class EvictionEntry(TypedDict):
     graceSeconds: Annotated[int, "The victim's grace period."]
     signalledSeconds: Annotated[float, "When the victim was told to stop, or 0."]
     service: Annotated[str, "The victim's systemd service, or empty."]
-    units: Annotated[list[SavedUnitEntry], "The [units to start](../optional/teams.md) at its return."]
+    units: Annotated[list[SavedUnitEntry], "The [units to start](../optional/teams.md#evicted-services) at its return."]
     idleUnits: Annotated[list[str], "The units that stay inactive then."]
     clients: Annotated[list[str], "The services that are started then if they have failed."]
     phase: Annotated[str, "`stopping`, `waiting` or `finished`."]
@@ -339,7 +346,8 @@ class Status(ProblemFields):
     notEnforced: Annotated[str, "What is not enforced, and why."]
     enforcement: Annotated[
         dict[str, int],
-        "The number of running containers, by whether [the kernel enforces their allocation](../guides/guarantees.md).",
+        "The number of running containers, by whether "
+        "[the kernel enforces their allocation](../guides/guarantees.md#verification).",
     ]
     policy: Annotated[PolicyEntry, "The policies in effect."]
     cpus: Annotated[CPUPools, "The node's CPUs."]
@@ -353,7 +361,10 @@ class Status(ProblemFields):
         "with exclusive CPUs.",
     ]
     evictions: NotRequired[
-        Annotated[list[EvictionEntry], "The pods that [were evicted](../optional/teams.md), oldest first."]
+        Annotated[
+            list[EvictionEntry],
+            "The pods that [were evicted](../optional/teams.md#which-pods-are-evicted), oldest first.",
+        ]
     ]
     drift: NotRequired[Annotated[list[str], INTERNAL]]  # for the status page and the node service
     hostIsolation: NotRequired[

@@ -1,4 +1,4 @@
-"""Tests of the CPU repair rules in docs/guides/troubleshooting.md: duplicate, orphaned, new, offline and reserved CPUs."""
+"""Tests of the CPU repair rules in docs/guides/state.md: duplicate, orphaned, new, offline and reserved CPUs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the memory repair rules in docs/guides/troubleshooting.md: drift, added and removed nodes, and inconsistent tables."""
+"""Tests of the memory repair rules in docs/guides/state.md: drift, added and removed nodes, and inconsistent tables."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Finds the causes of interference on a pod's exclusive CPUs, for `pinfold explain POD`.
 
 Every thread on the machine is sampled twice. This runs in the command's process to avoid blocking the agent.
+It needs no capability, and lists what it could not read, such as the processes that `hidepid` hides.
 """
 
 from __future__ import annotations

@@ -37,11 +37,11 @@ class InterferenceCauseKind(StrEnum):
     CONTAINER = "container"
     PROCESS = "process"
     KERNEL_THREAD = "kernel thread"
-    UNNAMED = "unnamed"
+    UNNAMED = "unnamed"  # interrupt handlers, or tasks that the snapshots have missed
     INTERRUPT = "interrupt"
     SIBLING = "sibling"
     REMOTE_MEMORY = "remote memory"
-    OWN_THREADS = "own threads"
+    OWN_THREADS = "own threads"  # more busy threads than CPUs, which is not interference, but also adds latency
     STEAL = "steal"
 
 

@@ -2,6 +2,7 @@
 
 `kubectl pinfold fit` uses these inputs to make the same decision as the agent. The annotation describes free
 resources rather than individual pods, apart from unpinned pods with GPUs, so the node's hardware bounds its size.
+On a node with devices, it also has their number for each resource and set of NUMA nodes, and the kubelet's topology policy.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A container requests 32 CPUs. Its NIC is on NUMA node 1, where 6 are free, and n
 alone, because one socket is better than two with some CPUs beside the NIC.
 
 This is the one rule for resizes and repairs, and for new pods with devices. Other new pods follow the kubelet's merged hint.
+
+The search tries every set of the eight nearest NUMA nodes that have room, and the largest nodes of up to eight sockets. With
+more nodes, the result has the fewest sockets, but another set can be nearer.
 """
 
 from __future__ import annotations

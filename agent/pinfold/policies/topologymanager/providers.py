@@ -98,7 +98,8 @@ def cpu_hints(
 def filter_cpu_hints(topology: CPUTopology, hints: ResourceHints, suffices: Callable[[CPUSet], bool]) -> ResourceHints:
     """List the CPU hints for whose CPUs `suffices` is true, for a condition that is not a sum over NUMA nodes.
 
-    With more than eight NUMA nodes, only single nodes, sockets and the whole machine are considered.
+    With more than eight NUMA nodes, only single nodes, sockets and the whole machine are considered. `restricted` can then
+    reject a request for whole cores of different sizes that needs several nodes other than one socket.
     """
     if not isinstance(hints, CapacityHints):
         return hints

@@ -2,6 +2,7 @@
 
 Everything that a client sends or leaves unread is limited in size and time. Each response is a single write with TCP_NODELAY,
 because two packets would be delayed by Nagle's algorithm and delayed acknowledgements.
+A connection has one request at a time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The check of `pinfold doctor` on whether the agent responds, hangs, has crashed or was stopped."""
+"""The check of `pinfold doctor` on whether the agent responds, hangs, has crashed or was stopped.
+
+Without systemd, a failed agent looks stopped in three cases:
+* It was killed before it locked its state directory, or all its sockets have been deleted since, as by a reboot.
+* It hangs before it has that lock, and was started with --set, with --directory or without a configuration file.
+* Its first start failed on a file that the caller can read, but the agent's user cannot.
+"""
 
 from __future__ import annotations
 

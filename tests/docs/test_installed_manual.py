@@ -59,7 +59,7 @@ def test_manual_and_changelog_in_the_debian_package_have_no_dead_link(site: Path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["cluster.yaml", "podresources_v1.proto"])
+@pytest.mark.parametrize("name", ["cluster.yaml", "podresources_v1.proto", "follow.py", "room.py"])
 def test_installed_program_prints_an_attached_file(site: Path, name: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "pinfold", "docs", "--path", name], cwd=site, capture_output=True, check=True

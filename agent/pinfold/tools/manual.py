@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-DATA_FORMATS = {".json": "JSON", ".yaml": "YAML", ".proto": "Protocol Buffers"}
+DATA_FORMATS = {".json": "JSON", ".yaml": "YAML", ".proto": "Protocol Buffers", ".py": "Python"}
 ATTACHMENT_SECTION = "files"
 # The files outside docs/ that are installed with the manual: their names there, and their paths in the repository.
 # release/deb.py and examples/kubernetes/Containerfile must copy these paths.
@@ -22,6 +22,8 @@ ATTACHMENTS = {
     "values.yaml": "charts/pinfold/values.yaml",
     "values-autoscaler.yaml": "charts/pinfold/values-autoscaler.yaml",
     "values-two-sockets.yaml": "charts/pinfold/values-two-sockets.yaml",
+    "follow.py": "examples/occupancy/follow.py",
+    "room.py": "examples/occupancy/room.py",
     "node_v1.proto": "agent/pinfold/proto/node_v1.proto",
     "podresources_v1.proto": "agent/pinfold/proto/podresources_v1.proto",
     "queues_v1.proto": "agent/pinfold/proto/queues_v1.proto",

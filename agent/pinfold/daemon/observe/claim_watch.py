@@ -1,9 +1,11 @@
 """Tracks the devices that the node's pods claim through DRA, as one input of the allocation decisions.
 
-The watch uses the connection of `sources.apiserver`, and reads each claim of a pod once. A pod waits for its claims for at
-most `podResources.upstream.waitSeconds`. Once the runtime creates its container, it waits for half of
-`enforcement.nri.waitSeconds`, and at most 0.5 s. It waits less if the API server rejects the requests. It is then pinned
-without the unknown devices, and marked as misaligned. The watch keeps trying, and the mark is corrected later.
+The watch uses the connection of `sources.apiserver`, and reads each claim of a pod once. The chart's role and the
+kubelet's credentials both allow that.
+
+A pod waits for its claims for at most `podResources.upstream.waitSeconds`. Once the runtime creates its container, it waits for
+half of `enforcement.nri.waitSeconds`, and at most 0.5 s. It waits less if the API server rejects the requests. It is then
+pinned without the unknown devices, and marked as misaligned. The watch keeps trying, and the mark is corrected later.
 """
 
 from __future__ import annotations

@@ -432,6 +432,8 @@ def _shares_set_by_kubelet(pod: Pod, container: Container) -> int:
 def _compute_memory_max(memory_bytes: int | None, limits: Mapping[str, Quantity], options: CgroupOptions) -> int:
     """Return the `memory.max` for a memory limit, in whole pages.
 
+    Where hugepages count as memory, they are added. While they are untouched, ordinary memory can exceed its limit by their size.
+
     limits: the limits by resource, from which the hugepages are taken.
     """
     if memory_bytes is None:

@@ -2,6 +2,9 @@
 
 The runtime's responses are not trusted: updating an exited container succeeds, and a failed update may be partly
 applied while the status still shows the old values. Each setting is therefore sent separately and read back.
+
+With backend `cri` on a read-only cgroup mount, pinfold can remove a container's quota before it has seen a resize. The kubelet
+reads the limit from that quota, so the pod's status keeps the old CPU limit until the next resize. A writable mount avoids that.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ only misaligned, has more than its size, or may use other NUMA nodes because of 
 
 A pod whose allocation has its full size but needs a repair, such as one with CPUs that are now reserved, is not short either.
 
+A pod that was unplaced before a resize has the resize's shortage until it is placed, even if the resize is reverted.
+
 A shortage includes what is free but not yet allocated. `status` and `explain` name only the part that other pods must still
 release.
 """

@@ -10,6 +10,9 @@ shared pool.
 
 The reason is `PinsKept` in two more cases. With `full-pcpus-only`, a decrease that would split a core is rounded up to whole
 cores. With `cpuManagerPolicy: none`, a pod that still has exclusive CPUs keeps them.
+
+The resize that is planned for the static kubelet of 1.38 (KEP-5554) cannot change pinned memory, shrink below the first size, or
+switch between shared and exclusive CPUs, and rejects an increase that would have to wait. None of that applies here.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Converts between the kubelet's checkpoint files and pinfold's state, for taking over a node and handing it back.
 
 Files are verified individually and against each other. `forms_for` selects the formats for a kubelet version.
+
+Unlike the checkpoints that are planned for kubelet 1.38, exported ones do not record which CPUs were allocated at admission.
 """
 
 from __future__ import annotations

@@ -7,10 +7,15 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from pinfold.tools.manual import find_pages
 
 ROOT = Path(__file__).resolve().parents[2]
 _REFERENCE = re.compile(r"pinfold docs ([a-z][\w.-]*\w)")
+_OPEN_REFERENCE = re.compile(
+    r"pinfold docs(?: *\Z| [{%$])"
+)  # the string ends, or has a placeholder, where the name belongs
 _REPOSITORY_PATH = re.compile(r"(?<![\w/])docs/[\w/-]+\.md")
 
 
@@ -38,7 +43,7 @@ def test_user_facing_strings_include_help_and_messages_but_not_docstrings() -> N
 def test_every_referenced_page_exists() -> None:
     references = {
         (str(path.relative_to(ROOT)), page)
-        for directory in ("agent", "systemd", "charts", "examples", "docs/monitoring")
+        for directory in ("agent", "systemd", "charts", "examples", "debian", "release", "docs/monitoring")
         for path in (ROOT / directory).rglob("*")
         if path.is_file() and path.suffix != ".pyc"
         for page in _REFERENCE.findall(path.read_text(encoding="utf-8", errors="replace"))
@@ -46,6 +51,35 @@ def test_every_referenced_page_exists() -> None:
     pages = find_pages(ROOT / "docs")
     assert len(references) > 10
     assert sorted(each for each in references if each[1] not in pages) == []
+
+
+def has_computed_page_name(source: str) -> bool:
+    return any(_OPEN_REFERENCE.search(text) for text in user_facing_strings(source))
+
+
+@pytest.mark.parametrize(
+    ("source", "is_computed"),
+    [
+        ('f"see `pinfold docs {page}`"', True),
+        ('"see `pinfold docs " + page + "`"', True),
+        ('"see `pinfold docs {}`".format(page)', True),
+        ('"see `pinfold docs %s`" % page', True),
+        ('f"{problem}; see `pinfold docs state`"', False),
+        ('"`pinfold docs` lists all pages"', False),
+    ],
+)
+def test_computed_page_name_is_recognized(source: str, is_computed: bool) -> None:
+    assert has_computed_page_name(f"hint = {source}") is is_computed
+
+
+def test_no_message_computes_a_page_name() -> None:
+    """`test_every_referenced_page_exists` can check only the names that are written out."""
+    computed = [
+        str(path.relative_to(ROOT))
+        for path in sorted((ROOT / "agent").rglob("*.py"))
+        if "pinfold docs" in (source := path.read_text(encoding="utf-8")) and has_computed_page_name(source)
+    ]
+    assert computed == []
 
 
 def test_no_user_facing_string_cites_a_page_by_its_repository_path() -> None:

@@ -264,8 +264,8 @@ def check_container_enforcement(status: Status) -> Iterator[CheckResult]:
     status: the status of the running agent.
     """
     found = [CheckResult("containers", Severity.WARNING, status["notEnforced"])] if status["notEnforced"] else []
-    found += _list_marked_pods(status, "notApplied", "containers", Severity.FAILURE, "enforcement")
-    found += _list_marked_pods(status, "unverified", "containers", Severity.WARNING, "enforcement")
+    found += _list_marked_pods(status, "notApplied", "containers", Severity.FAILURE, "pinfold docs guarantees")
+    found += _list_marked_pods(status, "unverified", "containers", Severity.WARNING, "pinfold docs guarantees")
     text = f"the kernel enforces the allocations of all running containers ({status['enforcement']['applied']})"
     yield from found or [CheckResult("containers", Severity.OK, text)]
 
@@ -282,35 +282,38 @@ def check_agent_problems(status: Status, reported: Sequence[str] = ()) -> Iterat
 
 def check_pods(status: Status) -> Iterator[CheckResult]:
     """List the pods of the running agent that are marked, disturbed or rejected, or whose resize is not applied."""
-    yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "devices")
+    yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "pinfold docs gpus")
     for mark in POD_MARKS:
         if mark not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
-            yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "troubleshooting")
-    yield from _list_marked_pods(status, "memoryNotPinned", "pods", Severity.WARNING, "allocation")
-    yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "resize")
+            yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "pinfold docs troubleshooting")
+    yield from _list_marked_pods(status, "memoryNotPinned", "pods", Severity.WARNING, "pinfold docs memory")
+    yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "pinfold docs resize")
     disturbed = [
         (pod, f"`pinfold explain {pod['namespace']}/{pod['name']}` shows the cause")
         for pod in attach_measurements_to_pods(status)["pods"]
         if has_interference(pod)
     ]
-    yield from _list_pods(disturbed, "disturbed", "pods", Severity.WARNING, "interference")
+    yield from _list_pods(disturbed, "disturbed", "pods", Severity.WARNING, "pinfold docs troubleshooting")
     rejected = [(pod, pod["message"]) for pod in without_rejected_edits(status)["refused"] if pod["message"]]
-    yield from _list_pods(rejected, "rejected", "pods", Severity.WARNING, "explain")
+    yield from _list_pods(rejected, "rejected", "pods", Severity.WARNING, "pinfold docs explain")
 
 
-def _list_marked_pods(status: Status, mark: PodNote, check: str, level: Severity, page: str) -> list[CheckResult]:
+def _list_marked_pods(status: Status, mark: PodNote, check: str, level: Severity, manual: str) -> list[CheckResult]:
     marked = [(pod, note) for pod in status["pods"] if (note := get_note(pod, mark))]
-    return _list_pods(marked, _POD_FINDINGS[mark], check, level, page)
+    return _list_pods(marked, _POD_FINDINGS[mark], check, level, manual)
 
 
 def _list_pods(
-    pods: Sequence[tuple[PodIdentity, str]], finding: str, check: str, level: Severity, page: str
+    pods: Sequence[tuple[PodIdentity, str]], finding: str, check: str, level: Severity, manual: str
 ) -> list[CheckResult]:
-    """Return one result for each of the first pods, with its cause. The last result points to a page of the manual."""
+    """Return one result for each of the first pods, with its cause. The last result points to a page of the manual.
+
+    manual: the whole command that shows the page, so that a test can find the page's name in the source.
+    """
     texts = [f"{pod['namespace']}/{pod['name']} {finding}: {format_cause(cause)}" for pod, cause in pods[:_LISTED_PODS]]
     if (more := len(pods) - _LISTED_PODS) > 0:
         texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {finding}")
-    hint = f"run `pinfold status`, and see `pinfold docs {page}`"
+    hint = f"run `pinfold status`, and see `{manual}`"
     return [
         CheckResult(check, level, text, hint if number == len(texts) else "") for number, text in enumerate(texts, 1)
     ]

@@ -79,8 +79,8 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     elif is_valid and config.devicePlugin is not None:
         yield f"Run `systemctl enable --now {PLUGIN_UNIT}`, so that a failure of the agent cannot fail pods with devices."
     if is_valid and kubelet.is_present and not config.sources.has_kubelet_source:
-        page = "migration" if _pins(kubelet) else "kubernetes"
-        yield f"This is a Kubernetes node. pinfold changes no container until you configure it; see `pinfold docs {page}`."
+        manual = "`pinfold docs migration`" if _pins(kubelet) else "`pinfold docs kubernetes`"
+        yield f"This is a Kubernetes node. pinfold changes no container until you configure it; see {manual}."
         yield "To use the Helm chart here instead, run `apt purge pinfold` first."
 
 

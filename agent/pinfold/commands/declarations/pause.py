@@ -18,7 +18,8 @@ def command(**options: Any) -> int:
     """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
 
     The pause persists across agent restarts. During the pause, new pods that request exclusive CPUs do not get them: pods
-    from manifest files wait, and Kubernetes pods run in the shared pool and are reported as unplaced.
+    from manifest files wait, and Kubernetes pods are unplaced. They wait or run in the shared pool, as
+    enforcement.unplaced says.
 
     \b
     Examples:

@@ -2,7 +2,8 @@
 
 The units return in one transaction of the transient unit `pinfold-return-*.service`, so their order applies, and
 `RefuseManualStart=` does not prevent it. Their failures and start limits are reset first. If systemd refuses the transient
-unit, they are started one by one, with all that they want.
+unit, they are started one by one, with all that they want. systemd does not start a socket whose service was started
+without it meanwhile.
 """
 
 from __future__ import annotations

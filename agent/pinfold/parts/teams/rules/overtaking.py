@@ -4,7 +4,8 @@ The first pod waits for its predecessors: the pods of its queue that ran when it
 only if the first one can still start, by a reclaim if necessary, once they have ended. That covers the queue's limits and quotas,
 and the node's room. A pod that could not start even then holds nothing back, and the next pod takes its place.
 A pod that requests nothing is never held back. A pod that waits for its quota holds back no preemptible pod, which takes
-none of that quota; such a pod becomes one of its predecessors.
+none of that quota; such a pod becomes one of its predecessors. Once the quota is free, the first pod may therefore have to wait
+for that pod's CPUs, because a queue does not evict its own pods.
 
 Pods in no queue are admitted first. An evicted pod waits like a new one, and a further pod of a running PodGroup does too. A
 resize is never held back. An invalid pod, or a pin whose unit is deleted or masked, holds nothing back, evicts nothing, and

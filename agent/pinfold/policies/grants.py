@@ -108,6 +108,8 @@ def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: st
     Schedulers count only the pod's peak request (KEP-753). The pod's allocation can exceed that request if later
     containers reused only part of the init containers' resources. This function releases the excess.
     If an init container runs again in a new sandbox, it uses the pod's remaining allocation.
+    Without a kubelet, the init containers count as finished when `pinfold exec` starts a later container. A resize, a repair or a
+    reboot can leave a pod more than its peak request, which it keeps for as long as an init container has a process.
     """
     if memory_static.finished_before(pod.containers, name) != set(list_init_containers(pod)):
         return grants

@@ -2,6 +2,9 @@
 
 The standby authorizes the caller, then calls the leader's `api` port with its own credentials. A request is
 forwarded at most once: a replica that is not the leader rejects a forwarded request with 421.
+
+A new leader needs about a second to catch up with the API server. It also gets the requests that were forwarded to a leader
+that hangs.
 """
 
 from __future__ import annotations

@@ -64,7 +64,8 @@ def command(**options: Any) -> int:
     The exit status is 1 if a pod, a workload's first replica or a resize in a file does not fit, or if a named pod is rejected.
     It is 0 for a named pod that is waiting, unplaced or degraded, or whose resize waits; -o json has the `state`.
     With --lint, it is 1 if a pod would be rejected on every node.
-    Otherwise, it is 2 if no pod can be checked, or if a workload that requests resources cannot be.
+    The status is 2 if the input has no pod that can be checked, or has a workload that requests resources but cannot be
+    checked. Status 1 takes precedence.
 
     \b
     Examples:

@@ -3,6 +3,8 @@
 The kernel accepts any `cpuset.mems`. It migrates pages until the nodes are full, and the next page fault causes an OOM kill.
 It leaves unmapped tmpfs files where they are, and cgroup v2 migrates nothing before Linux 5.15.
 A restart does not free the files of a memory-backed volume either, so a pod that has such files must be recreated.
+On cgroup v1, all pages stay, because pinfold does not set `cpuset.memory_migrate`.
+The kernel reports no error for pages that stay.
 """
 
 from __future__ import annotations

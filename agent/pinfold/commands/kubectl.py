@@ -254,6 +254,9 @@ def wait(flags: _GlobalFlags, /, **options: Any) -> None:
     All pods must be pinned at the same time. Containers with a fraction of a CPU stay in the shared pool, and are not waited for.
     With -l, the command skips finished pods, waits until terminating ones are gone, and includes new ones.
 
+    If the agent is stopped, the command still succeeds for a pod that was pinned, until the pod is resized, a container
+    restarts, or the node is released.
+
     The exit status is 1 after --timeout. The command fails at once if no pod matches, if a named pod is missing, terminating or
     finished, if a pod does not request what --for names, or if the kubelet calls a resize Infeasible.
 

@@ -114,7 +114,9 @@ class QueuesAPISection(Section):
 
 
 class QueuesGRPCSection(Section):
-    """The gRPC query API, `pinfold.queues.v1`, on a Unix socket, a TCP port or both."""
+    """The gRPC query API, `pinfold.queues.v1`, on a Unix socket, a TCP port or both.
+    It accepts the same clients as `queues.api`, but its `clientCA` makes a certificate mandatory, and the certificate's
+    groups are ignored."""
 
     socket: str = ""
     """The path of the Unix socket. An empty string disables the socket."""
@@ -193,7 +195,9 @@ class QueuesLeaseSection(Section):
     namespace: Annotated[str, Field(pattern=r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)?$")] = ""
     """The namespace of the Lease. Empty means the namespace of the accountant's pod."""
     durationSeconds: Annotated[int, Field(ge=1, le=3600)] = 15
-    """How long standby replicas wait after the last renewal before they take over the Lease."""
+    """How long standby replicas wait after the last renewal before they take over the Lease.
+    Keep it above `renewDeadlineSeconds` by at least the largest `timeoutSeconds` of any webhook for `pods/resize`. The last
+    admitted resize is then stored before the next holder takes over."""
     renewDeadlineSeconds: Annotated[float, Field(gt=0)] = 10.0
     """How long the Lease holder keeps serving after its last renewal. Must be less than `durationSeconds`."""
     retrySeconds: Annotated[float, Field(gt=0)] = 2.0
@@ -223,7 +227,9 @@ class QueuesSection(Section):
     apiserver: bool = False
     """Also read objects from the API server, with the settings of `sources.apiserver` or the in-cluster configuration."""
     apiserverPods: bool = True
-    """Also watch pods in the API server, and compute each queue's allocation from them. Applies only with `queues.apiserver`."""
+    """Also watch pods in the API server, and compute each queue's allocation from them. Applies only with `queues.apiserver`.
+    If false, the accountant charges the pods that each node reports. A node that stops reporting is stale, but its pods stay
+    charged until you delete its Node, or name it in `POST /v1/release`."""
     total: str = ""
     """The total cluster capacity, such as `cpu=64,memory=512Gi,gpu=8`. Empty means the sum over all nodes."""
     stateDirectory: str = ""
@@ -393,7 +399,9 @@ class UpstreamSection(Section):
     """The timeout of a call to the upstream server."""
     waitSeconds: Annotated[float, Field(ge=0, le=300)] = 2.0
     """How long a pod that requests devices waits for the kubelet to report them, once the kubelet has seen the pod, or for
-    the API server to report its resource claims. With 0, its CPUs and memory are allocated immediately."""
+    the API server to report its resource claims. With 0, its CPUs and memory are allocated immediately.
+    If the API server does not report a claim in time, the pod is pinned without regard to that claim, and marked
+    `misaligned`."""
 
 
 class DevicePluginSection(Section):
@@ -626,7 +634,9 @@ class EvictionSection(Section):
     afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
     """How long a pod may run without its requested exclusive CPUs or memory before it is evicted."""
     intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
-    """The minimum interval between evictions on this node."""
+    """The minimum interval between evictions on this node.
+    Each replica has its own time slot for eviction, so synchronize the nodes' clocks, and use the same `intervalSeconds`
+    everywhere."""
     resizes: bool | Literal["always"] = False
     """Whether to also evict a pod whose increase waits, or that is split across NUMA nodes. A running pod is then evicted with
     `true` only if this node can pin its replacement now, and with `always` if it could when empty.
@@ -794,7 +804,10 @@ class KubernetesReportsSection(Section):
     nodeResourceTopology: bool = True
     """Publish the node's NodeResourceTopology object."""
     placementAnnotations: bool = True
-    """Annotate pods with the NUMA nodes of their exclusive CPUs, memory and devices, for KAI-Scheduler's `numa` plugin."""
+    """Annotate pods with the NUMA nodes of their exclusive CPUs, memory and devices, for KAI-Scheduler's `numa` plugin.
+    To use KAI's exporter instead, turn this off, and set its `podResourcesHostPath` to `/run/pinfold/pod-resources` and its
+    `podResourcesSocket` to `/run/pinfold/pod-resources/kubelet.sock`. The exporter keeps an outdated annotation after a
+    resize to a fraction of a CPU."""
     unplacedAnnotations: bool = False
     """Annotate unplaced pods with the reason why they lack their exclusive CPUs or memory (`pinfold.dev/not-pinned`),
     and pods that have less than they were granted with a reason code (`pinfold.dev/shortage`)."""

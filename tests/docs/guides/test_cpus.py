@@ -14,7 +14,6 @@ from pinfold.policies.cpumanager import options
 from tests.docs.local_guides import WITHOUT_INSTALLED_AGENT, Reader, local_blocks
 from tests.docs.pages import ROOT
 from tests.harness.agents import TWO_SOCKETS
-from tests.systemd.document import bash_blocks
 
 PAGE = (ROOT / "docs/guides/cpus.md").read_text(encoding="utf-8")
 QOS_ROWS = re.findall(r"^\| `(\{.*\})` \| (\w+) \| (.+) \| (.+) \|$", PAGE, re.MULTILINE)
@@ -25,8 +24,7 @@ QOS_ROWS = re.findall(r"^\| `(\{.*\})` \| (\w+) \| (.+) \| (.+) \|$", PAGE, re.M
 def test_commands_print_what_the_page_shows(tmp_path: Path) -> None:
     reader, steps = Reader(tmp_path), local_blocks("cpus.md")
     assert steps
-    with reader.agent(*bash_blocks("try.md", "1. Start an agent")):
-        reader.follow(steps)
+    reader.follow(steps)
 
 
 def test_qos_table_covers_every_class() -> None:

@@ -58,7 +58,8 @@ _RULES = (
     click.option(
         "--quota-by-priority",
         is_flag=True,
-        help="Satisfy queue quotas in priority order if their sum exceeds the cluster capacity.",
+        help="Satisfy queue quotas in priority order if their sum exceeds the cluster capacity. KAI-Scheduler does not, so "
+        "predictions can differ from it.",
     ),
     add_output_option("wide"),
 )
@@ -149,6 +150,14 @@ def serve(**options: Any) -> int:
     Send SIGTERM to stop it. See `pinfold docs accountant`.
 
     \b
+    A configuration for a cluster:
+      queues:
+        apiserver: true
+        objects: [/etc/pinfold/queues]
+        stateDirectory: /var/lib/pinfold-queues
+        webhook: {port: 9443, certificate: /tls/tls.crt, key: /tls/tls.key}
+
+    \b
     Examples:
       pinfold queues serve --set queues.objects='[/etc/pinfold/queues]'
       pinfold queues serve --config queues.yaml
@@ -230,7 +239,28 @@ def check_resize(**options: Any) -> int:
 def reclaim(**options: Any) -> int:
     """Show whether a job is scheduled in the next cycle, and which pods are evicted for it.
 
-    If the job is not scheduled, show the reason and exit with status 1.
+    If the job is not scheduled, show the reason and exit with status 1. The command warns if two queues would reclaim from
+    each other forever, which --forbid-take-back prevents. `pinfold queues simulate` also detects longer loops.
+
+    For a manifest that is not applied yet, the pod group is derived from these keys of the workload or its pods:
+
+    \b
+    Labels:
+      kai.scheduler/queue (or project)
+      kai.scheduler/preemptibility
+      priorityClassName
+    Annotations:
+      kai.scheduler/preemption-delay
+      kai.scheduler/staleness-grace-period
+      kai.scheduler/skip-podgrouper
+    Annotations, not in a pod template:
+      kai.scheduler/batch-min-member
+      kai.scheduler/topology
+      kai.scheduler/topology-required-placement
+      kai.scheduler/topology-preferred-placement
+
+    To use your own PodGroup, name it in the annotation pod-group-name; a workload other than a Pod also needs
+    kai.scheduler/skip-podgrouper: "true". If KAI's Config sets defaultPrioritiesConfigMapName, add that ConfigMap to the input.
 
     \b
     Examples:

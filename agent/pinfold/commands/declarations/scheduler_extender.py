@@ -29,6 +29,10 @@ def command(**options: Any) -> int:
     The extender serves filter, prioritize, preempt and bind. It runs the agent's admission on the reports that agents publish.
     It reads the cluster with $KUBECONFIG, or with the service account of its pod. See `pinfold docs scheduler`.
 
+    The extender listens on loopback without authentication, so run it in the scheduler's pod. Copy the configuration from the
+    chart's ConfigMap pinfold-scheduler, and keep the feature gate SchedulerPopFromBackoffQ enabled. Never add the extender to
+    the default scheduler, which would then stop whenever the extender does.
+
     \b
     Examples:
       KUBECONFIG=~/.kube/config pinfold scheduler-extender

@@ -16,6 +16,9 @@ restored.
 The next agent, a release, an uninstall and a return to the kubelet's managers lift the holds of a killed agent. There is no
 hold with backend `none`, in observe-only mode, or on a read-only cgroup mount. With `enforcement.containersOnly`, the pod's
 cgroup is not held.
+
+If the program allocates faster than the hold is lifted, or the agent was killed, the program stalls at the limit until the
+agent lifts it. On cgroup v1, its system calls can fail meanwhile.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Measures the CPU usage of the containers that share a pod's limit (`pinfold.policies.pods.cpu_limits`).
 
-After a restart of the agent, a pod can exceed its limit for two periods. After an excess, containers that work in bursts can
+A pod can exceed its limit while the agent is down, and for two periods of `enforcement.periodSeconds` when its load rises.
+After a restart of the agent, it can also exceed its limit for two periods. After an excess, containers that work in bursts can
 get less than the limit for a few periods. A clean stop of the agent restores the lowered quotas, and a crash leaves them
 until the restart. Without the `cpuacct` controller on cgroup v1, all running containers count as busy.
 """

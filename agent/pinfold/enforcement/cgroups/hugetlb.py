@@ -1,5 +1,8 @@
 """Reads the hugepages that a cgroup uses and how they are charged, and restores its hugetlb limits.
 
+Where hugepages also count against the memory limit, pinfold adds them to the limit of a manifest pod. The kubelet sets the
+limit of a Kubernetes pod.
+
 Sources: the kernel's cgroup-v1/hugetlb.rst, and the mount options in cgroup-v2.rst.
 """
 

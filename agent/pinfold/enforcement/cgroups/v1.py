@@ -2,6 +2,9 @@
 
 Differences from v2: a child's cpuset and quota must fit within its parent's. A new cpuset is empty and accepts no
 tasks. An offlined CPU is removed from every cpuset permanently. An accepted write is always in effect.
+
+In a resize, the kubelet can report `permission denied` (without NRI) or `invalid argument`. A later attempt succeeds if the
+agent is running.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ It reads no pod, and writes no cgroup. It registers again after a restart of the
 * If it freezes, the next pod with tokens blocks the kubelet, which calls plugins without a timeout. The kernel kills the
   process after `FROZEN_SECONDS`. The agent takes over, but the pods that have been waiting can be rejected.
 * If the agent is down too, the kubelet rejects new pods until it has updated the Node, for up to ten seconds.
+
+Each upgrade leaves the harmless error `failed to get device plugin options` in the kubelet's log.
 """
 
 from __future__ import annotations

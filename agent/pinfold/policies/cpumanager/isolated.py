@@ -9,6 +9,7 @@ with more free CPUs as available on a NUMA node.
 
 * The topology policy aligns only CPUs of the chosen kind. `best-effort` keeps that kind even if the other would be better
   aligned.
+* A resize never changes a container's kind. A request can fail while enough CPUs of both kinds are free in total.
 * A pod-level allocation has one kind, which depends on its size and on its containers' annotations.
 * An init container's CPUs are reused only by containers of the same kind, so a pod can hold more CPUs than the scheduler counts.
 * With `full-pcpus-only`, a core with threads of both kinds is never allocated.

@@ -7,6 +7,9 @@ This is the one rule for resizes and repairs, and for new pods with devices. Oth
 
 The search tries every set of the eight nearest NUMA nodes that have room, and the largest nodes of up to eight sockets. With
 more nodes, the result has the fewest sockets, but another set can be nearer.
+
+The rule takes the fewest sockets that the topology policy allows, without any option. Two things take precedence: CPUs follow
+the container's GPUs, and a resize prefers the CPUs beside the container's pinned memory.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ It leaves unmapped tmpfs files where they are, and cgroup v2 migrates nothing be
 A restart does not free the files of a memory-backed volume either, so a pod that has such files must be recreated.
 On cgroup v1, all pages stay, because pinfold does not set `cpuset.memory_migrate`.
 The kernel reports no error for pages that stay.
+
+A running pod is confined only once its new NUMA nodes have room for its pages. Until then, it is `not applied`.
+
+A pod that is deleted by force can count as unconfined until its processes have exited.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ All amounts are millicores. `exclusive` names the containers that have exclusive
 
 Ordinary init containers and debug containers keep the kubelet's quota, and debug containers are not counted. A sandboxed pod is
 marked like any other, but keeps its own quota.
+
+If a pod's limit includes CPU from a resource claim (`DRANodeAllocatableResources`, alpha), pinfold removes the pod's quota
+without lowering the quotas of its shared containers. The removed quota returns only when the pod is recreated, even after
+`pinfold release`.
 """
 
 from __future__ import annotations

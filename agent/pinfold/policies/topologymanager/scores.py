@@ -4,8 +4,8 @@ Devices have no score, because the kubelet has already chosen them.
 
 A set's score is the weighted mean of the allocated percentages of the requested exclusive CPUs, pinned memory and hugepages.
 It decides only among sets of equal size and distance, and not in the resize of a pod that has an allocation. A NUMA node
-without CPUs takes its share of the memory of containers without exclusive CPUs, so `config check` does not suggest spreading
-on such a machine.
+without CPUs, such as a memory expander, takes its share of the memory of containers without exclusive CPUs. Spreading should
+be avoided on such a machine, and `config check` does not suggest it.
 
 An alignment that is not preferred, or is one of more than 2,000 equal sets, follows the scores of the single NUMA nodes.
 Predictions of the kubelet's choice of devices assume a kubelet without this option.

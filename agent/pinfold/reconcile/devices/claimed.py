@@ -1,4 +1,8 @@
-"""Finds the devices of a pod's resource claims (DRA), and their NUMA nodes. `devices` turns them into topology hints."""
+"""Finds the devices of a pod's resource claims (DRA), and their NUMA nodes. `devices` turns them into topology hints.
+
+A device counts for the containers that name its claim. If no container names a claim, as is usual for a NIC, the devices count
+for all sidecars and app containers.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,8 @@ free CPUs, and the kubelet counts the others for no hint. Two things depend on a
   are more tokens than pods can request, and schedulers decide by `cpu`.
 
 A ResourceQuota ignores the tokens unless it names their resource.
+
+The CPUs of a terminating pod count as free, so a new pod may have to wait for them.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Reviews are decided on the event loop: each takes about a millisecond, and a single thread prevents races between
 resizes. A review waits only for its reservation to reach the disk, and concurrent reviews share that write.
+
+A resize that only lowers requests bypasses the webhook. After an infeasible resize, that holds only if no request stays above
+its allocated size, and the pod has no pod-level resources.
 """
 
 from __future__ import annotations

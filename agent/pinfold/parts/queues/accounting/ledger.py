@@ -22,6 +22,9 @@ Without these rules, as in KAI-Scheduler, two sequences exceed a limit although 
   of the desired, allocated and actual totals, so a decrease, a move and a return to the allocated size are always admitted.
 * A resource is not checked if its total is unchanged. A resize to 8 CPUs and 320Gi is infeasible, another pod takes the queue's
   free CPUs, and a resize to 8 CPUs and 32Gi is then admitted. Here, that resize must fit with both its CPU and its memory.
+
+Without the ledger, the accountant gives KAI-Scheduler's answers, as `pinfold queues check-resize` does for a file. The metric
+`pinfold_queue_over_bound` shows any excess.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ The checksum detects corrupted lines. If a crash truncated the journal, the ledg
 
 Any change of the fields increments the schema number. Earlier schemas stay readable. Schema 1 has no header line and
 no checksums. In schema 2, "generation" and "behind" may be missing.
+
+A corrupt ledger is kept as `ledger.jsonl.damaged`, and one from a newer version as `ledger.jsonl.newer`. Growth then cannot be
+checked for 35 seconds, or for `ledgerSeconds` if pods are not watched.
 """
 
 from __future__ import annotations

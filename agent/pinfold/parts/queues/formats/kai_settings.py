@@ -2,6 +2,9 @@
 
 Settings are returned under KAI's names, and omitted ones have KAI's defaults. The scheduler parses most values from
 strings and falls back to its default if one is invalid. Such values are reported in `remarks`.
+
+The settings include the minimum runtimes `defaultPreemptMinRuntime` and `defaultReclaimMinRuntime`, and those of the profile
+0.19. All of these are off by default.
 """
 
 from __future__ import annotations

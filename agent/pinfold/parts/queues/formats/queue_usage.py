@@ -6,6 +6,7 @@
       vision: {gpu: 0.24, cpu: 0.1}
 
 Each number is the fraction of the cluster's capacity that the queue used during the usage window, with its descendants.
+A parent's usage defaults to the sum of its children.
 A queue's effective weight is `max(0, w + k * (w - usage))`, where `w` is its share of the over-quota weights of the siblings with
 the same priority, and `k` is the kValue. An unknown queue is an error with `--usage`, and a note otherwise.
 Source of the unit: KAI-Scheduler pkg/scheduler/cache/usagedb/prometheus.

@@ -1,5 +1,9 @@
 """The division of the cluster's CPU, memory and GPUs into fair shares, level by level through the queue hierarchy.
 
+Suppose that two queues each request their quota of 6 GPUs in a cluster of 8. KAI-Scheduler gives both a fair share of 6. With
+`quota_by_priority`, pinfold gives the queue of lower priority only 2. That queue cannot reclaim beyond 2 GPUs. Its quota still
+protects its running pods, unless in-quota reclaim is enabled too. The check of resizes does not change.
+
 Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps. Here siblings are
 processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums.
 """

@@ -1,5 +1,7 @@
 """The scheduling order of queues. Two queues are ordered by the first criterion on which they differ.
 
+Where KAI's order is random, pinfold orders by name.
+
 Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, applies only
 if `queuePriorityInQuotaReclaim` is enabled (docs/optional/queues.md).
 """

@@ -4,6 +4,9 @@ The check applies to the increase: the amount by which the new spec's requests e
 increase must fit the limit of the pod group's queue and of every ancestor. For non-preemptible workloads, it must also
 fit their quotas. CPU is counted in whole millicores, and memory in whole bytes.
 
+The current size excludes an infeasible request. Suppose that a pod has 4 CPUs, and its resize to 64 is infeasible. Lowering
+that request to 8 is then an increase of 4. Containers that grow within a pod-level request cost nothing extra.
+
 Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize. Where the two
 differ, this module follows the code. Checking pod-level requests is a pinfold extension.
 """

@@ -1,4 +1,7 @@
-"""The queue tree. As in KAI-Scheduler, invalid queues are rejected together with their descendants."""
+"""The queue tree. As in KAI-Scheduler, invalid queues are rejected together with their descendants.
+
+A queue is invalid if it has a missing parent, a cycle of parents or an invalid number.
+"""
 
 from __future__ import annotations
 

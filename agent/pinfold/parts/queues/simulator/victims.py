@@ -3,6 +3,9 @@
 KAI-Scheduler stops its searches after some minutes. This module limits the amount of work instead, so results are
 deterministic. Once that budget is exhausted, candidates are added node by node and searches stop early. The resulting
 evictions obey the same rules, but KAI may pick different victims.
+
+With more than 17 running jobs, KAI tries to move only a random subset of them, so a predicted move can take several cycles.
+
 Source: KAI-Scheduler pkg/scheduler/actions (consolidation, reclaim, preempt), plugins/proportion.
 """
 

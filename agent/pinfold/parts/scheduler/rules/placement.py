@@ -7,6 +7,9 @@ node's free CPUs for it meanwhile. On a node that publishes only totals, nothing
 The chart's backoff of 15 to 120 s lets new pods go before a backlog, unless trying the backlog takes longer. A pod waits for the
 whole backoff only after an error, such as a try while the extender is down, or while the scheduler is never idle. Among pods that
 have waited, priority decides only for the nodes that the extender has rejected.
+
+Very large nodes cannot publish all details. The extender preempts no pod on a node with more than about 1,000 pinned pods. A
+node with hundreds of device resources can exceed the size limit of its annotations, and then gets no pinned pods.
 """
 
 from __future__ import annotations

@@ -152,6 +152,25 @@ def nodes(flags: _GlobalFlags, /, **options: Any) -> None:
     the pods that request pinning but are not confirmed as pinned.
 
     \b
+    Statuses:
+      Ready     The heartbeat is recent, and the agent and its pod are ready.
+      Degraded  The agent is ready but has a problem, such as a lost NRI
+                connection or a pod that is NotApplied. If it cannot annotate
+                pods, they are Unknown.
+      NotReady  A readiness check fails.
+      Stale     The agent has sent no heartbeat for 150 s, its reconcile loop
+                has stalled, or its pod is not ready.
+      Down      The agent's pod is gone or not running.
+      Unknown   The agent publishes no status, or no NodeResourceTopology
+                object.
+      NoAgent   The node has neither an agent pod nor a NodeResourceTopology
+                object.
+
+    `,Paused`, `,Released` or `,Observing` follows the status if the agent pins no new pods. `,Tainted` follows while the node
+    has the startup taint. The plugin computes the heartbeat's age with your machine's clock, which must be within 90 s of the
+    nodes' clocks.
+
+    \b
     Examples:
       kubectl pinfold nodes
       kubectl pinfold nodes -l pool=dpdk -o wide
@@ -180,8 +199,31 @@ def nodes(flags: _GlobalFlags, /, **options: Any) -> None:
 def pods(flags: _GlobalFlags, /, **options: Any) -> None:
     """Show the CPUs and NUMA nodes of pinned pods, and why other pods are not pinned.
 
-    Pinned means that the agent has verified the cgroups of the pod's running containers. `-o wide` adds each container's
-    CPUs. On a narrow terminal, the reason of a Shared pod appears only if you name the pod.
+    `-o wide` adds each container's CPUs. On a narrow terminal, the reason of a Shared pod appears only if you name the pod.
+
+    \b
+    Statuses:
+      Pinned      The pod has exclusive CPUs or NUMA memory, which the agent has
+                  verified in the kernel.
+      Degraded    The allocation is smaller than the request, as after a resize
+                  that did not fit, or the pod's memory is not confined.
+      NotApplied  The pod's tasks do not use the CPUs or memory nodes shown.
+      Unverified  The pod has an allocation, but the agent cannot check its
+                  tasks.
+      Unplaced    No exclusive CPUs or NUMA memory were free, so the pod waits,
+                  or runs in the shared pool.
+      NotPinned   The pod requests exclusive CPUs, but its node is released or
+                  has no static CPU policy. In the second case, its memory can
+                  still be pinned.
+      Shared      The pod requests no exclusive resources, or only for an init
+                  container that is not running. CPUS shows what the pod keeps
+                  for it.
+      Pending     The pod is not scheduled, or has no running container with an
+                  allocation.
+      Finished    The pod has succeeded or failed.
+      Unknown     The agent is absent or stale, writes no cgroups, or has not
+                  reported the pod or a container's last start. REASON shows the
+                  last report.
 
     \b
     Examples:

@@ -44,7 +44,9 @@ def _describe(file: FileDescriptorProto) -> str:
         for index, message in enumerate(file.message_type)
         for part in _message(file.package, message, (FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index), comments)
     )
-    return blocks(table(("Method", "Request", "Response", "Description"), _methods(file, comments)), *messages)
+    services = (comments[FileDescriptorProto.SERVICE_FIELD_NUMBER, index] for index in range(len(file.service)))
+    methods = table(("Method", "Request", "Response", "Description"), _methods(file, comments))
+    return blocks(methods, *(" ".join(each.split()) for each in services), *messages)
 
 
 def _methods(file: FileDescriptorProto, comments: Comments) -> Iterator[tuple[str, ...]]:

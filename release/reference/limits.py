@@ -164,7 +164,7 @@ def _calls() -> list[Limit]:
         (
             "File descriptors set aside for the process itself",
             connections.RESERVED,
-            "See [file descriptors](#file-descriptors).",
+            "If the hard limit on open files is below what the process needs for its own work, it exits with status 3.",
         ),
     ]
 

@@ -132,7 +132,13 @@ def _amounts() -> Schema:
         allocatable=_field(_INTEGER, "The amount that pods can be allocated. Memory excludes hugepages."),
         held=_field(_INTEGER, "The exclusively allocated amount."),
         free=_field(_INTEGER, "The allocatable amount that is not allocated."),
-        available=_field(_INTEGER, "The amount that one pod could be allocated now, under the admission rules."),
+        available=_field(
+            _INTEGER,
+            "The amount that one pod could be allocated now, under the admission rules. It is lower than `free` if the node is "
+            "paused, if CPUs are reserved or do not form the required whole cores, or if a resize waits for the resources. It "
+            "also excludes the memory of a pod that shrank, until the kernel has released it. Without Kubernetes, it is at most "
+            "the node's `allocatable` minus its `totals`.",
+        ),
     )
 
 
@@ -173,12 +179,17 @@ def _pod() -> Schema:
         requestedGpus=_field(_NUMBER, "The desired GPUs, counted in the same way."),
         gpuMemory=_field(gpu_memory, "GPUs requested with a `gpu-memory` annotation. They are not included in `gpus`."),
         resize=_field(_ref("Resize"), "The state of the pod's in-place resize."),
-        held=_field(_ref("Held"), "The pod-level allocation, or the sum of the containers' allocations, by zone."),
+        held=_field(
+            _ref("Held"),
+            "The pod-level allocation, or the sum of the containers' allocations, by zone. "
+            "On Kubernetes, it can include the CPUs of a finished init container.",
+        ),
         unplaced=_field(_STRING, "Why the pod runs in the shared pool although it requested exclusive resources."),
         degraded=_field(_STRING, "Why the pod's allocation does not match its size or policy."),
         shortage=_field(
             _ref("Shortage"),
-            "Present while the pod has [less than it was granted](../guides/occupancy.md#shortages), whatever `resize.state` is.",
+            "Present while the pod has [less than it was granted](../guides/occupancy.md#shortages), whatever `resize.state` is. "
+            "A deferred resize has `resize.shortfall` instead, because its size is not granted yet.",
         ),
         containers=_field(_list(_ref("Container")), "The pod's containers."),
     )

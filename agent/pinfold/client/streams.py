@@ -2,6 +2,8 @@
 
 A hung agent keeps its socket open, so only the absence of its heartbeats reveals it. HTTP/2 pings would not: gRPC's own
 threads answer them while the interpreter is blocked.
+
+A hang takes at least 3 seconds to detect.
 """
 
 from __future__ import annotations

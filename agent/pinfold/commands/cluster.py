@@ -1,4 +1,8 @@
-"""The work of `kubectl pinfold`: nodes, pods, fit and wait."""
+"""The work of `kubectl pinfold`: nodes, pods, fit and wait.
+
+For a user who cannot list the pods of all namespaces, `pods` prints a warning, and detects a stopped agent only by its missing
+heartbeat.
+"""
 
 from __future__ import annotations
 

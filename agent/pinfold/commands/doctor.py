@@ -1,4 +1,7 @@
-"""`pinfold doctor`: checks whether the agent can run on this node."""
+"""`pinfold doctor`: checks whether the agent can run on this node.
+
+If the configuration cannot be loaded, the command prints only the error, also with `-o json`, and exits with status 2.
+"""
 
 from __future__ import annotations
 

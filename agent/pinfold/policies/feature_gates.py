@@ -2,6 +2,16 @@
 
 TopologyManagerPolicyAlphaOptions and TopologyManagerPolicyBetaOptions have no effect: all topology options of 1.36
 are stable.
+
+pinfold does not follow these features, which are off by default in Kubernetes:
+
+* From 1.37, `align-by-socket` keeps `distribute-cpus-across-numa` within a socket. With the topology policy `none`, pinfold can
+  cross sockets; `best-effort` prevents that.
+* From 1.37, the scheduler can preempt pods for a deferred resize. It preempts nothing for a resize that waits only in pinfold.
+  `pinfold status` shows such a resize, and the pod can be evicted (`pinfold docs resize`).
+* Reports and queues omit CPU that comes from a resource claim (`DRANodeAllocatableResources`) instead of `resources`.
+* pinfold ignores `scaleDownGracePeriodSeconds` of 1.38, so a workload must reduce its threads before a decrease.
+* pinfold rejects `limits.swap` of 1.38 in the manifests that it is given. The kubelet's pods are pinned as usual.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Both define `NUMANode`; the name here is that of the node service. `pinfold docs api` describes the fields.
 `python -m pinfold.proto.generate` generates the modules in this directory from the .proto files.
+
+The PodResources messages are loaded on first use. A program can therefore use its own copy of the kubelet's `api.proto`
+instead, but it cannot use both.
 """
 
 from importlib import import_module

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class NodeStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """A watch ends with `ABORTED` if the client stops reading.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -62,7 +63,8 @@ class NodeStub(object):
 
 
 class NodeServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """A watch ends with `ABORTED` if the client stops reading.
+    """
 
     def Status(self, request, context):
         """Returns the current state of the node.
@@ -82,7 +84,9 @@ class NodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Explains whether pods fit, where they would run, and why not. It changes nothing.
+        """Explains whether pods fit, where they would run, and why not. It changes nothing. It fails with `NOT_FOUND` for an
+        unknown pod, and with `INVALID_ARGUMENT` for an invalid manifest. If it cannot check a workload's pods, it adds a line
+        `not checked:` to the notes of each result, and fails if there is no result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -140,7 +144,8 @@ def add_NodeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Node(object):
-    """Missing associated documentation comment in .proto file."""
+    """A watch ends with `ABORTED` if the client stops reading.
+    """
 
     @staticmethod
     def Status(request,

@@ -34,6 +34,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class NodeStub:
+    """A watch ends with `ABORTED` if the client stops reading."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
@@ -47,7 +49,10 @@ class NodeStub:
     clients.
     """
     Explain: _grpc.UnaryUnaryMultiCallable[_node_v1_pb2.ExplainRequest, _node_v1_pb2.ExplainResponse]
-    """Explains whether pods fit, where they would run, and why not. It changes nothing."""
+    """Explains whether pods fit, where they would run, and why not. It changes nothing. It fails with `NOT_FOUND` for an
+    unknown pod, and with `INVALID_ARGUMENT` for an invalid manifest. If it cannot check a workload's pods, it adds a line
+    `not checked:` to the notes of each result, and fails if there is no result.
+    """
     GetOccupancy: _grpc.UnaryUnaryMultiCallable[_node_v1_pb2.GetOccupancyRequest, _node_v1_pb2.GetOccupancyResponse]
     """Returns the occupancy report, which schedulers and queue accounting use."""
     WatchOccupancy: _grpc.UnaryStreamMultiCallable[_node_v1_pb2.WatchOccupancyRequest, _node_v1_pb2.OccupancyEvent]
@@ -57,6 +62,8 @@ class NodeStub:
 
 @_typing.type_check_only
 class NodeAsyncStub(NodeStub):
+    """A watch ends with `ABORTED` if the client stops reading."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Status: _aio.UnaryUnaryMultiCallable[_node_v1_pb2.StatusRequest, _node_v1_pb2.StatusResponse]  # type: ignore[assignment]
     """Returns the current state of the node."""
@@ -67,7 +74,10 @@ class NodeAsyncStub(NodeStub):
     clients.
     """
     Explain: _aio.UnaryUnaryMultiCallable[_node_v1_pb2.ExplainRequest, _node_v1_pb2.ExplainResponse]  # type: ignore[assignment]
-    """Explains whether pods fit, where they would run, and why not. It changes nothing."""
+    """Explains whether pods fit, where they would run, and why not. It changes nothing. It fails with `NOT_FOUND` for an
+    unknown pod, and with `INVALID_ARGUMENT` for an invalid manifest. If it cannot check a workload's pods, it adds a line
+    `not checked:` to the notes of each result, and fails if there is no result.
+    """
     GetOccupancy: _aio.UnaryUnaryMultiCallable[_node_v1_pb2.GetOccupancyRequest, _node_v1_pb2.GetOccupancyResponse]  # type: ignore[assignment]
     """Returns the occupancy report, which schedulers and queue accounting use."""
     WatchOccupancy: _aio.UnaryStreamMultiCallable[_node_v1_pb2.WatchOccupancyRequest, _node_v1_pb2.OccupancyEvent]  # type: ignore[assignment]
@@ -76,6 +86,8 @@ class NodeAsyncStub(NodeStub):
     """
 
 class NodeServicer(metaclass=_abc_1.ABCMeta):
+    """A watch ends with `ABORTED` if the client stops reading."""
+
     @_abc_1.abstractmethod
     def Status(
         self,
@@ -102,7 +114,10 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_v1_pb2.ExplainRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_v1_pb2.ExplainResponse, _abc.Awaitable[_node_v1_pb2.ExplainResponse]]:
-        """Explains whether pods fit, where they would run, and why not. It changes nothing."""
+        """Explains whether pods fit, where they would run, and why not. It changes nothing. It fails with `NOT_FOUND` for an
+        unknown pod, and with `INVALID_ARGUMENT` for an invalid manifest. If it cannot check a workload's pods, it adds a line
+        `not checked:` to the notes of each result, and fails if there is no result.
+        """
 
     @_abc_1.abstractmethod
     def GetOccupancy(

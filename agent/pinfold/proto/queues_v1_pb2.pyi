@@ -7,9 +7,6 @@ The HTTP API returns the JSON form of the same messages, whose field names follo
 are only added. Clients must ignore unknown fields.
 
 Amounts are in the scheduler's units: CPU in millicores, memory in bytes and GPUs in devices. -1 means unlimited.
-
-Errors are NOT_FOUND if the queue or job does not exist, INVALID_ARGUMENT for an invalid request, FAILED_PRECONDITION until
-queues and pod groups have been read, UNAVAILABLE on a standby replica, and RESOURCE_EXHAUSTED for too many concurrent requests.
 """
 
 from collections import abc as _abc

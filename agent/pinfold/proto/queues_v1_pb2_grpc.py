@@ -26,7 +26,11 @@ if _version_not_supported:
 
 
 class QueuesStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
+    `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
+    replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
+    With `queues.auth`, invalid credentials get `UNAUTHENTICATED`, and those without the permission `read` get `PERMISSION_DENIED`.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -77,7 +81,11 @@ class QueuesStub(object):
 
 
 class QueuesServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
+    `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
+    replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
+    With `queues.auth`, invalid credentials get `UNAUTHENTICATED`, and those without the permission `read` get `PERMISSION_DENIED`.
+    """
 
     def ListQueues(self, request, context):
         """Lists every queue with its allocation and fair share, any violations, and whether the data is complete.
@@ -187,7 +195,11 @@ def add_QueuesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Queues(object):
-    """Missing associated documentation comment in .proto file."""
+    """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
+    `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
+    replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
+    With `queues.auth`, invalid credentials get `UNAUTHENTICATED`, and those without the permission `read` get `PERMISSION_DENIED`.
+    """
 
     @staticmethod
     def ListQueues(request,

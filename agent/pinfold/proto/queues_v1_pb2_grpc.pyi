@@ -7,9 +7,6 @@ The HTTP API returns the JSON form of the same messages, whose field names follo
 are only added. Clients must ignore unknown fields.
 
 Amounts are in the scheduler's units: CPU in millicores, memory in bytes and GPUs in devices. -1 means unlimited.
-
-Errors are NOT_FOUND if the queue or job does not exist, INVALID_ARGUMENT for an invalid request, FAILED_PRECONDITION until
-queues and pod groups have been read, UNAVAILABLE on a standby replica, and RESOURCE_EXHAUSTED for too many concurrent requests.
 """
 
 from collections import abc as _abc
@@ -36,6 +33,12 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QueuesStub:
+    """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
+    `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
+    replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
+    With `queues.auth`, invalid credentials get `UNAUTHENTICATED`, and those without the permission `read` get `PERMISSION_DENIED`.
+    """
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
@@ -59,6 +62,12 @@ class QueuesStub:
 
 @_typing.type_check_only
 class QueuesAsyncStub(QueuesStub):
+    """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
+    `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
+    replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
+    With `queues.auth`, invalid credentials get `UNAUTHENTICATED`, and those without the permission `read` get `PERMISSION_DENIED`.
+    """
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListQueues: _aio.UnaryUnaryMultiCallable[_queues_v1_pb2.ListQueuesRequest, _queues_v1_pb2.ListQueuesResponse]  # type: ignore[assignment]
     """Lists every queue with its allocation and fair share, any violations, and whether the data is complete."""
@@ -78,6 +87,12 @@ class QueuesAsyncStub(QueuesStub):
     """Simulates scheduling cycles, starting from the running and pending jobs."""
 
 class QueuesServicer(metaclass=_abc_1.ABCMeta):
+    """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
+    `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
+    replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
+    With `queues.auth`, invalid credentials get `UNAUTHENTICATED`, and those without the permission `read` get `PERMISSION_DENIED`.
+    """
+
     @_abc_1.abstractmethod
     def ListQueues(
         self,

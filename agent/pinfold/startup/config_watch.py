@@ -1,6 +1,9 @@
 """Reports configuration files that differ from the running configuration, and the settings in them that are ignored.
 
 Nothing is applied here: only a reload or a restart changes the running configuration.
+
+The agent checks for edits every `enforcement.periodSeconds`. It does not report edits of comments or of the kubelet's
+configuration.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Scales the connection limits of the agent's or accountant's servers to the file descriptor limit."""
+"""Scales the connection limits of the agent's or accountant's servers to the file descriptor limit.
+
+The process first raises its soft limit to fit all connections. If the hard limit is too low, it allows fewer connections, and
+logs `connection limits reduced`.
+"""
 
 from __future__ import annotations
 

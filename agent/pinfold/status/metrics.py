@@ -3,6 +3,8 @@
 The `kubelet_*` and `resource_manager_*` metrics have the kubelet's names, so that its dashboards work. They can be disabled
 if the node's kubelet exports them too. The `pinfold_*` metrics are always exported.
 
+Kubernetes 1.37 added the label `priority_bucket` to `kubelet_pod_pending_resizes`. pinfold's metric lacks that label.
+
 Source of the kubelet's names: cm/cpumanager/policy_static.go and pkg/kubelet/metrics/metrics.go of 1.36. The kubelet
 increments and decrements its gauges, which can drift (k/k#141261); pinfold computes them from the CPU sets.
 """

@@ -23,6 +23,7 @@ ATTACHMENTS = {
     "values-autoscaler.yaml": "charts/pinfold/values-autoscaler.yaml",
     "values-two-sockets.yaml": "charts/pinfold/values-two-sockets.yaml",
     "follow.py": "examples/occupancy/follow.py",
+    "is_pinned.py": "examples/occupancy/is_pinned.py",
     "room.py": "examples/occupancy/room.py",
     "node_v1.proto": "agent/pinfold/proto/node_v1.proto",
     "podresources_v1.proto": "agent/pinfold/proto/podresources_v1.proto",

@@ -1,6 +1,9 @@
 """Decides what the start gate puts into a container's spec, when the runtime creates or updates the container.
 
 The runtime stores a spec, and repeats its cpuset in every update. A spec therefore gets one only where the cgroup is not enough.
+
+Linux 7.0 and later let systemd clear a container's cpuset during a resize. With NRI, the agent prevents that in pinned pods.
+Without NRI, or while the agent is down, the container can use its pod's CPUs and all NUMA nodes until the agent's next check.
 """
 
 from __future__ import annotations

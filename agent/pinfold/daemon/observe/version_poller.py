@@ -2,6 +2,8 @@
 
 The Node is polled, because a watch would need the permission to list all Nodes. Both change only when the kubelet
 starts, so the polls are frequent after that, and then become rare.
+
+The agent notices an upgrade of the kubelet within two minutes.
 """
 
 from __future__ import annotations

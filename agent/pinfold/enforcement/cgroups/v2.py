@@ -10,6 +10,9 @@ outside the partition, including its ancestors.
 
 Before Linux 5.17, a write of either set fails with EBUSY unless the cgroup then contains the configured CPUs and memory nodes of
 each child (validate_change in kernel/cgroup/cpuset.c). An empty set contains nothing. A child may still exceed its parent.
+
+To detect such a kernel, pinfold may create the temporary cgroup `pinfold-probe`. Containers get the same CPUs and memory nodes
+as on later kernels, but a pod's pause process may run on any CPU, as under the static kubelet.
 """
 
 from __future__ import annotations

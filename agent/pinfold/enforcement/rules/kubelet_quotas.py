@@ -20,6 +20,9 @@ is restored.
 
 cgroup v1 rejects a container's quota above its pod's, so a pod whose quota returns in a decrease gets the larger limit until the
 resize ends. A pod also keeps its quota while a container lacks exclusive CPUs, or if only its finished init containers have any.
+
+On cgroup v1 with the systemd driver, an exclusive container can have its CFS quota again after a daemon-reload or a decrease,
+for up to one `enforcement.periodSeconds`.
 """
 
 from __future__ import annotations

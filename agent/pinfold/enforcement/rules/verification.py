@@ -9,6 +9,13 @@ exclusive allocation is `not applied`. Readiness ignores the results, so that on
 
 A program that binds its threads to fewer CPUs than it has is detected only in a pod of `pinfold pin`. An affinity that a
 container inherits from systemd is detected in any pod. On cgroup v1, the check needs the host's PID namespace.
+
+The containers of crun 1.8 inherit `CPUAffinity=` from the runtime's unit on Linux 6.2 and later. Such a container uses only
+those CPUs, if its cpuset has any of them. runc 1.4 resets the affinity.
+
+If the kubelet and the runtime have different cgroup drivers, containers are outside their pod's cgroup. They are reported, but
+not pinned. Another program's cpuset partition can take a container's exclusive CPUs, or block a resize or a release. The
+container is then `not applied`, and the reason names the partition.
 """
 
 from __future__ import annotations

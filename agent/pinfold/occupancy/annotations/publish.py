@@ -1,4 +1,9 @@
-"""Builds the status annotations that the agent publishes for its node and its pods, from the applied state."""
+"""Builds the status annotations that the agent publishes for its node and its pods, from the applied state.
+
+If a node's annotations would exceed 240 KiB, the agent first omits `pinfold.dev/allocation-details`, so that no pod with CPU
+preferences fits. It omits `pinfold.dev/allocations` next. If that is not enough, `pinfold.dev/admission` only says `omitted`,
+and `kubectl pinfold fit` answers `Unknown`.
+"""
 
 from __future__ import annotations
 

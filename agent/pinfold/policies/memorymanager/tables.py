@@ -3,6 +3,10 @@
 `count` recomputes the tables from the blocks, if the two disagree or the machine has changed. `pod_splits` computes
 each pod's bytes per NUMA node. A multi-node block records only its total; the per-node amounts are in the tables,
 which were filled by the rule of `_split_bytes_across_nodes`.
+
+As in the kubelet, memory that spans NUMA nodes is released in node order, so each node's amount depends on earlier pods
+(kubernetes#113130). A restart keeps the amounts.
+
 Source: kubelet cm/memorymanager/policy_static.go.
 """
 

@@ -1,5 +1,9 @@
 """Merges the hints of all providers into one, and decides whether the topology policy admits it: `merge`.
 
+As in the kubelet, `best-effort` can reject a pod on emulated NUMA nodes although nearly all memory is free (kubernetes#138495);
+the policy `none` admits it. With `best-effort`, hugepages also draw the CPUs of a pod without devices to their socket
+(kubernetes#106270).
+
 Source: kubelet cm/topologymanager, policies and HintMerger.
 """
 

@@ -2,6 +2,9 @@
 
 In measurements, a call uses about 15 KiB of memory until its response is read, and a connection uses 17 KiB.
 docs/reference/api.md has the totals.
+
+Idle connections are closed after two minutes. Even if they are in use, PodResources connections are closed after ten minutes,
+and the accountant's after one. Clients reconnect transparently.
 """
 
 from __future__ import annotations

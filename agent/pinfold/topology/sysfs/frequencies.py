@@ -1,6 +1,9 @@
 """Reads the maximum frequency of each CPU, which is all that tells AMD's Zen 5 and Zen 5c cores apart in sysfs.
 
 `scaling_max_freq` is never read, because it is an administrator's limit.
+
+The frequencies need a cpufreq driver, which most virtual machines lack.
+
 Sources: the kernel's Documentation/admin-guide/pm (cpufreq.rst, amd-pstate.rst, intel-speed-select.rst).
 """
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.docs.pages import ROOT, fenced
+from tests.docs.pages import ROOT
 
-REFERENCE = ROOT / "docs/reference/commands.md"
 _names: dict[str, Any] = {}
-exec("".join(fenced(REFERENCE, "python")), _names)
+exec((ROOT / "examples/occupancy/is_pinned.py").read_text(encoding="utf-8"), _names)
 is_pinned = _names["is_pinned"]

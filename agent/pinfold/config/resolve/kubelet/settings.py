@@ -1,6 +1,13 @@
 """Reads and watches the kubelet settings that pinfold inherits.
 
 If `kubeletConfig` is not set, the kubelet's settings are discovered automatically.
+
+Apart from the settings that pinfold follows and the reserved cgroups, only these settings of Kubernetes 1.37 matter:
+
+* With `address`, the kubelet may not listen on loopback. The chart's agent tries the node's addresses first. For other agents,
+  `pinfold doctor` reports the address if `sources.kubelet` cannot connect.
+* `cgroupsPerQOS: false` is not supported, because pods then have no cgroups.
+* `cpuCFSQuotaPeriod` is kept if it can express the quota exactly. With Kata or the backend `cri`, the period becomes 100 ms.
 """
 
 from __future__ import annotations

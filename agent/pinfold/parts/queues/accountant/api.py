@@ -1,4 +1,8 @@
-"""The accountant's HTTP API: queries, the queue page, node reports and the removal of nodes from accounting."""
+"""The accountant's HTTP API: queries, the queue page, node reports and the removal of nodes from accounting.
+
+The accountant stops a reclaim search or a simulation when its client disconnects, unless a standby has forwarded it. A
+misspelled `dryRun`, a value that is not a boolean, and a dry run of `/v1/release` get status 400.
+"""
 
 from __future__ import annotations
 

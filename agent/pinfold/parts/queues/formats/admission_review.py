@@ -2,6 +2,10 @@
 
 Only the fields that a validating webhook for pods needs are decoded. Any program that can reach the port can send
 a request, so size and depth are limited and every type is checked.
+
+A pod with more than 4 MiB of JSON cannot grow, because its admission review contains two copies of it. A few such pods can also
+exceed the size limit of a pod list.
+
 Source: k8s.io/api/admission/v1/types.go; recorded requests of kube-apiserver 1.36.
 """
 

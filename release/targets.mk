@@ -87,5 +87,7 @@ push-index: check-registry
 	buildah manifest create $(PUSH_FLAGS) localhost/pinfold-index docker://$(IMAGE)-amd64 docker://$(IMAGE)-arm64
 	buildah manifest push $(PUSH_FLAGS) --format=oci --all --rm localhost/pinfold-index docker://$(IMAGE)
 
+# Docker Hub does not accept a repository name with three parts, and on Amazon ECR, you must first create REGISTRY/charts/pinfold. On
+# Quay, the first push fails with status 401 under some Helm versions from 3.18.
 push-chart: check-chart ## Push only the chart, for tools that need its address
 	$(ANY_HELM) push $(if $(IS_PLAIN_HTTP),--plain-http) dist/$(NAME).tgz oci://$(REGISTRY)/charts

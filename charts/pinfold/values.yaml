@@ -1,6 +1,7 @@
 # Objects have fixed names, so a cluster has one release. Helm merges maps with these defaults; set a key to null to remove it.
 # A key with nothing after it is null too. The notes list the removed defaults, and sections that the chart needs cannot be removed.
 # IPv6 and dual-stack clusters need no values; a cluster with only IPv6 is untested.
+# In an umbrella chart, use `condition: pinfold.enabled`. This is untested.
 
 image:
   repository: localhost/pinfold
@@ -46,6 +47,7 @@ config:
     onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
     # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the required host paths.
     # false restores the node's settings, and keeps the mounts; see `pinfold docs host-isolation`.
+    # With `helm template` or Argo CD, set it to false before you remove it, or the agent lacks the mounts to restore the node.
     # hostIsolation: true
   reports:
     kubernetes: # for schedulers and `kubectl pinfold`
@@ -63,6 +65,8 @@ config:
 # The agent requests nothing, and sets its own CPU weight. On a full node, pending pods would take a request while the
 # agent is replaced, and the new agent would preempt a workload. Until the agent has raised its weight to that of one CPU,
 # it has the lowest weight. If the namespace requires requests or a CPU limit, the cleanup and the migration get these too.
+# The agent can start slowly while other pods saturate the shared CPUs, especially on cgroup v1.
+# Include its memory in the kubelet's kubeReserved.
 resources:
   requests:
     cpu: "0"
@@ -88,6 +92,7 @@ rollout:
   # Fail before anything changes if the namespace's LimitRanges, ResourceQuotas or Pod Security level would reject the agent.
   # The check needs `list` on LimitRanges, ResourceQuotas and Nodes, and `get` on the namespace. It runs one short pod to learn
   # whether a namespace is exempt from its Pod Security label. An upgrade that replaces no agent only warns.
+  # The check does not cover admission webhooks and policies, a cluster's default Pod Security level, or `helm rollback`.
   checkAdmission: true
 
 # The NodeResourceTopology CRD is created unless the cluster has it, and is never deleted. Tools that use `helm template`,
@@ -127,6 +132,12 @@ migration:
 # policy annotates new pods, and the runtime's validator enforces that (containerd 2.2, CRI-O 1.34); see `pinfold docs kubernetes`.
 # The exclusive CPUs are also written to the container's spec, in case the agent crashes just before the start. The runtime applies
 # that cpuset again in every resize, even after pinfold is removed.
+# If a container's name has more than 53 characters, the annotation's key ends in `/pod`, and covers the whole pod. To require several
+# plugins, list them all in the pod's template: `required-plugins.noderesource.dev: '["pinfold", "other"]'`. Editing the annotations of
+# a running pod has no effect.
+# The validator can also require pinfold for all containers, with `required_plugins = ["pinfold"]` and
+# `tolerate_missing_plugins_annotation = "pinfold.dev/tolerate-missing"`; CRI-O's keys begin with `nri_validator_`. The node then does
+# not come up after a reboot, unless every static pod, the network plugin and kube-proxy have that annotation.
 requiredPlugin:
   enabled: false
 

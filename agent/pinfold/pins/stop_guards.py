@@ -5,6 +5,8 @@ it. systemd takes the setting only from a file, or when it creates a transient u
 
 Each slice has its own file. One drop-in in `pinfold-.slice.d` would also apply to the slice that Podman creates for a pod
 inside a pin, and Podman could then not remove that pod.
+
+With these files, that command stops only the services, and exits with 4. The pattern `'pinfold*.service'` avoids the error.
 """
 
 from __future__ import annotations

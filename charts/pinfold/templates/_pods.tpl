@@ -53,7 +53,10 @@ env:
   - {name: PINFOLD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
 {{- end }}
 
-{{/* A mount of a host path, given the volume's name, the path in the container, and whether it is read-only. */}}
+{{/*
+A mount of a host path, given the volume's name, the path in the container, and whether it is read-only. With HostToContainer, the
+pod never keeps another pod's volume mounted. On a host without systemd, that needs `mount --make-rshared /` at boot.
+*/}}
 {{- define "pinfold.hostMount" -}}
 - {name: {{ index . 0 }}, mountPath: {{ index . 1 | quote }}, mountPropagation: HostToContainer{{ if index . 2 }}, readOnly: true{{ end }}}
 {{- end }}

@@ -1,6 +1,7 @@
 {{ include "pinfold.list" (include "pinfold.agentPolicies" .) }}
 
 {{- define "pinfold.agentPolicies" -}}
+{{- /* pinfold-own-node-evictions does not protect a pod that is too new to be in the API server's cache. */}}
 {{- /* Argo CD ignores the order of a List, and applies roles before policies of the same wave. */}}
 {{- $first := dict "argocd.argoproj.io/sync-wave" "-1" -}}
 {{ include "pinfold.ownNodePolicy" (dict "account" "pinfold" "namespace" .Release.Namespace "annotations" $first) }}

@@ -15,6 +15,7 @@ rules:
   {{- if $used.reports }}
   - {apiGroups: [""], resources: [nodes], verbs: [patch]} # reports.kubernetes: removes the startup taint
   {{- end }}
+  {{- /* Before Kubernetes 1.33, `sources.kubelet` needs `nodes/proxy`, which also allows running commands in every pod. */}}
   {{- if $used.kubelet }}
   - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet
   {{- end }}

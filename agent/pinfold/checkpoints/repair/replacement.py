@@ -13,6 +13,9 @@ After a reboot, pods with a higher priority come first, and then running pods. A
 
 Regular init containers are checked for size, but not for alignment. A reboot alone does not move a pod that was already
 `Misaligned`: the machine's CPUs must have changed, or with pinned memory its NUMA nodes.
+
+A pod is allocated again if a reboot removes its CPUs, NUMA nodes or hugepages, or if a new NUMA or SMT layout misaligns it. If
+the reserved CPUs split a core, even a new pod can be `Misaligned` under `full-pcpus-only`.
 """
 
 from __future__ import annotations

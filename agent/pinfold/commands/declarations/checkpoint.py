@@ -80,6 +80,10 @@ def repair_command(**options: Any) -> int:
     edits the state file directly. Combine --plan with --set to preview how a configuration change would affect the pods. The
     exit status is 1 if there are steps that require --apply. For the rules, see `pinfold docs state`.
 
+    A repair replaces CPUs on the pod's own NUMA nodes if it can. If the output says that a pod `stays degraded`, plan another
+    repair, which may move the whole pod to other NUMA nodes. Restart a pod whose memory has moved if a device has locked its
+    pages, as with DPDK.
+
     \b
     Examples:
       pinfold checkpoint repair --plan
@@ -186,6 +190,9 @@ def export_command(**options: Any) -> int:
     To roll back to the kubelet's managers, stop the kubelet and the agent, run this command with --apply, give the kubelet
     the printed settings, and start it. They are weaker than pinfold's where the kubelet would otherwise terminate a running
     pod. The exit status is 1 if the kubelet would still terminate a pod, or would fail to start.
+
+    To return to the stricter setting later, drain the node, stop the kubelet, delete its two state files, and start it with
+    that setting.
 
     \b
     Examples:

@@ -21,7 +21,7 @@ def command(**options: Any) -> int:
     if its own differs, as after an upgrade without a restart.
 
     The exit status is 1 if a check fails, or if the agent cannot start, has crashed, hangs or is not ready. Warnings do not
-    affect it. An agent that was stopped, or has never run, is not a failure.
+    affect it. An agent that was stopped, or has never run, is not a failure. Without systemd, a crashed agent can look stopped.
 
     After a failed start, the command shows the agent's own error, which stays in `pinfold_state.failure` in the state
     directory until a start succeeds. It waits 20 seconds for an agent that hangs.

@@ -27,6 +27,8 @@ def command(**options: Any) -> int:
     If CMD exits on its own, its background processes can keep running. To use a real-time policy, set it inside the pod, as
     with `chrt -f 1 COMMAND`.
 
+    The command's scope refuses `systemctl stop`, so use `systemctl kill` to end it.
+
     \b
     Examples:
       pinfold exec web app -- ./server --port 8080

@@ -21,6 +21,8 @@ def command(**options: Any) -> int:
     from manifest files wait, and Kubernetes pods are unplaced. They wait or run in the shared pool, as
     enforcement.unplaced says.
 
+    On cgroup v1 without the chart, set enforcement.runtimeEndpoint before you resume a released node, or resizes can fail.
+
     \b
     Examples:
       pinfold pause

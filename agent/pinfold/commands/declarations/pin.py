@@ -126,6 +126,9 @@ def pin(**options: Any) -> int:
     The first pin of a service reloads systemd. Every reload revokes the devices that a hook granted to running containers, such
     as NVIDIA GPUs without CDI. Restart such containers afterwards.
 
+    For a socket-activated service, pin the service. If the socket has Accept=yes, pin the template, such as echo@.service.
+    Its instances share one allocation.
+
     \b
     Examples:
       pinfold pin redis-server.service --cpu 2 && systemctl restart redis-server

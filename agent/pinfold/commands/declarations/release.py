@@ -30,6 +30,8 @@ def command(**options: Any) -> int:
 
     With --config, the command acts on that file's agent, unless --socket or PINFOLD_SOCKET names another.
 
+    If the state directory's disk is full, the command unpins nothing, and exits with 3.
+
     \b
     Examples:
       pinfold release --plan

@@ -1,4 +1,9 @@
-"""The state of the agent's NRI connection and of the runtime's validator, with or without the start gate."""
+"""The state of the agent's NRI connection and of the runtime's validator, with or without the start gate.
+
+The systemd unit delays the kubelet until NRI is connected, for up to `enforcement.nri.startupSeconds`, or 75 seconds if the
+agent hangs. On k3s, RKE2, k0s and MicroK8s, the runtime can start later, so that key must be 0. After a reboot, containers
+there can start before the agent has connected.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ cycle with the agent's own dependencies.
 
 The properties are in /etc/systemd/system.control. A repair that was applied while the agent was stopped reaches them at its
 next start. A workload whose CPUs are gone still starts, and is `not applied` until the agent replaces them.
+`pinfold status` shows these CPUs as `offline`.
 
 After a slice's properties are removed, systemd 257 can warn that unrelated units have changed on disk. The warning is wrong,
 and ends with the next daemon-reload, which the agent never causes.

@@ -3,6 +3,8 @@
 On such a kernel, a cgroup with the cpu controller needs a real-time budget. A new cgroup has none, and cgroup v2 has no file to
 grant one. The kernel skips the check if real-time throttling is off, except when a real-time task joins the cgroup.
 Sources: the kernel's scheduler/sched-rt-group.rst and cgroup-v2.rst ("CPU").
+
+With REMEDY, a busy real-time task can starve all others on its CPUs.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ container gets the higher of its two limits.
 
 An agent that merely stops leaves the stored cpusets. A resize can then return a container to earlier CPUs or NUMA nodes,
 and on cgroup v1 a decrease can fail with EINVAL, for which the Vertical Pod Autoscaler can evict the pod.
+
+A migrated node with the cgroupfs driver and no NRI needs `enforcement.runtimeEndpoint`. Otherwise, a resize can return a
+container to the NUMA nodes that the kubelet once gave it, even if they are now too small.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ applied while the status still shows the old values. Each setting is therefore s
 
 With backend `cri` on a read-only cgroup mount, pinfold can remove a container's quota before it has seen a resize. The kubelet
 reads the limit from that quota, so the pod's status keeps the old CPU limit until the next resize. A writable mount avoids that.
+
+With backend `cri` and the systemd cgroup driver, shared containers lose the devices that a hook has granted, as they do under
+the kubelet's static policy. While the runtime is down, changes of cpusets wait. The default backend is not affected.
 """
 
 from __future__ import annotations

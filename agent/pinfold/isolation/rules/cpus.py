@@ -13,6 +13,10 @@ tasks cannot return to an empty `cpuset.cpus`, so it gets all CPUs when it is re
 `isolcpus=` keeps them.
 
 The default affinity of new IRQs is restricted too. An IRQ that would have no CPU left moves to the other CPUs of its NUMA node.
+
+If `hostIsolation` is not set, cpusets keep the CPUs in `isolcpus=`, so that `taskset` can still use them. The first process of
+a new top-level slice can run on all CPUs until the agent reacts. The same can happen to a unit after `systemctl daemon-reload`.
+Docker rejects a `--cpus` above the number of CPUs that remain for its daemon. A pinned container does not need that option.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Suppose that `db.service` was just pinned to CPUs 2-6. It runs in system.slice u
 would move it off its own CPUs. The host therefore leaves a pin's CPUs only once the workload no longer runs outside the pin.
 
 For a template, all earlier instances must have ended. A container or a guest counts from its first start in the pin's slice.
+
+If the agent runs as `pinfold.service`, services also leave the CPUs of a manifest pod before its first `pinfold exec`, and
+return when the pod is gone. With `hostIsolation: true`, they leave as soon as such a pod is admitted.
 """
 
 from __future__ import annotations

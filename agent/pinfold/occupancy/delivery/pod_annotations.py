@@ -10,6 +10,10 @@ So the status shares a patch with the placement, and a pod without exclusive res
 The first correction takes at most 20 seconds. Without `sources.apiserver`, only `resyncSeconds` finds a change. During a
 conflict, a new value is still written at once. With `resyncSeconds` and without `force`, the pod's `kai.scheduler` annotations
 are instead left to the other program. While the kubelet still pins, they are left to KAI's exporter.
+
+With the chart's defaults, a correction takes at most five minutes if a pod's owner keeps writing the annotation. Nothing
+corrects a forged `pinfold.dev/room-found`, which pinfold never reads. A forged `pinfold.dev/exclusive-cpus-added` also stays,
+and makes `pinfold doctor` assume that the device plugin's policy works.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ own slice. The command writes files, because `systemctl set-property` accepts on
 `CPUQuota=`, `MemoryMax=` and `MemoryHigh=` of another slice need no copy if the pin's size is within them. A pin cannot keep a
 limit below its size, `AllowedCPUs=`, `AllowedMemoryNodes=` or `DisableControllers=`, so the command takes the service out of
 such a slice. A copy stays after `pinfold unpin`, and after its original is removed.
+
+The copy is the drop-in `zz-inherited.conf`. A limit and its copy count separately: with `MemoryMax=8G` on both slices, all
+services together can use 16 GiB. To keep the total, the administrator must divide it between the two.
 """
 
 from __future__ import annotations

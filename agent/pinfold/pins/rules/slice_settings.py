@@ -7,6 +7,8 @@ Sources: systemd.resource-control(5), systemd.slice(5).
 A service keeps a setting if the service, the pin's slice or pinfold.slice has the same value or a lower limit. CPU weights are
 harmless, because a pin has its own CPU time. The slices of a stock Debian 12 or 13 need no copy. A pin that lacks a setting can
 be resized, but cannot grow beyond a limit that it lacks.
+
+For a container, `pinfold pin` only warns. `pinfold exec` makes no such check.
 """
 
 from __future__ import annotations

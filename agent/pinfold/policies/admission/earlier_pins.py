@@ -1,6 +1,9 @@
 """Pins that were admitted before a static policy was enabled, and so lack exclusive CPUs or pinned memory.
 
 A change of the configuration moves no running workload. Such a pin gets what it lacks when `pinfold pin` asks for it.
+
+A service that was pinned before the memory policy `Static` was enabled still uses all NUMA nodes, and can keep other memory
+from being pinned. `pinfold pin UNIT --memory SIZE` pins its memory without a restart, even if the size is the same.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ OpenShift's admission replaces their CPU requests with the extended resource
 on the reserved CPUs. Elsewhere, nothing keeps an owner from writing that annotation, so it counts only on a Node that has
 the resource, as in OpenShift's admission.
 Source: openshift/enhancements, workload-partitioning.
+
+The annotation is `target.workload.openshift.io/<partition>`. It also counts if the agent has never read its Node.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ requested an affinity. The agent does not run at these times, so the installer u
 
 If a command of `pinfold exec` outlives the removal, the controller is disabled only when it ends. Before Linux 6.2, the units
 that have an affinity must then be restarted.
+
+If the service is installed without the Debian package on a kernel before 6.2, the units that have an affinity must be restarted
+after the agent's first start.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 A kubelet allocates for each container without an entry, such as that of an unplaced pod, and terminates the pod if that
 fails. It accepts an entry of any size, so a container that cannot get its resources gets an empty one.
+
+The kubelet cannot take over these pods completely, so `describe_changes` names them:
+* A pod whose increase is waiting keeps only the exclusive CPUs that it has.
+* A pod that has no CPUs yet moves to free CPUs on any NUMA node, without pinned memory. If too few are free, it can run on
+  other pods' exclusive CPUs.
+* A pod with `spec.resources` keeps its containers' CPUs. If it has none yet, or is recreated, it runs in the shared pool,
+  unless the gate `PodLevelResourceManagers` is on.
+* Pinned host services and pods from pinfold's manifests lose their CPUs.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ static policy, the agent then adopts the remaining CPUs or memory from the runni
 
 The kubelet's policies, reservations, feature gates and runtime socket go to config.d/kubelet.yaml, except for the keys that
 pinfold's configuration already sets. `--plan` warns if the kubelet has another value for such a key.
+
+Some distributions delete `cpu_manager_state` when the policy changes. Without its checkpoint, memory that was pinned to all
+NUMA nodes is not recovered, because it looks unpinned.
 """
 
 from __future__ import annotations

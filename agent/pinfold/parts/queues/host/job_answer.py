@@ -1,6 +1,9 @@
 """The answer of `pinfold queues reclaim` for a pod that waits on the accountant's own host.
 
 The agent decides on such a pod. A simulated scheduler knows neither the pod's CPUs nor the victims' units.
+
+With other reclaim options than the agent's, or a job that does not exist, the command simulates KAI-Scheduler instead, which
+ignores CPU preferences and systemd units.
 """
 
 from __future__ import annotations

@@ -21,6 +21,10 @@ What stops, and what returns:
 A stop is not allowed if it would reach the agent, one of SYSTEM_UNITS, a unit that is transient, masked or removed, or a unit
 with `SuccessAction=` or `FailureAction=`. `RefuseManualStop=yes` on the service or a trigger prevents it too. A pin that is not
 preemptible also prevents it while that pin is inactive, if it could not start.
+
+A client that keeps running may fail during the eviction. `systemctl stop` does not cancel a unit's return, because the unit is
+already stopped. `systemctl disable` does, and for a unit that is not enabled, `systemctl mask --runtime` does until the next
+boot.
 """
 
 from __future__ import annotations

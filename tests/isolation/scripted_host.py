@@ -90,6 +90,7 @@ class ScriptedHost(HostFiles):
                 (new := self.root / "new-cgroup").mkdir()
                 (new / "cpuset.cpus").write_text("\n")
                 (new / "cpuset.cpus.effective").write_text((group.parent / "cpuset.cpus.effective").read_text())
+                (new / "cgroup.events").write_text("populated 0\n")
                 new.rename(group)
             # The kernel updates both files at once. The agent polls cpuset.cpus, so that file changes last.
             self._update_effective_cpus(group, cpus)

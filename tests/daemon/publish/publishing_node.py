@@ -53,7 +53,7 @@ class AnnotationSink:
     def __init__(self, cluster: Cluster) -> None:
         self.report = None
         options, server = (
-            WriterOptions(pods_per_second=1e9, delay_seconds=0),
+            WriterOptions(pods_per_second=1e9, delay_seconds=0, start_seconds=0),
             HTTPClient(ConnectionSettings(cluster.url)),
         )
         self._writers = [

@@ -22,7 +22,7 @@ EXCEPTIONS = {
     r"queues\.lease\.(name|forward\.tlsServerName): value": "any name is valid",
     r".*\.port: value unit": "it is another valid port",
     r"sources\.kubelet\.url: value case": "a URL's scheme has no case",
-    r"sources\.kubelet\.url: value separator: https://[\w.]+:10250$": "it is a valid host name",
+    r"sources\.kubelet\.url: value separator: https://[\w.-]+:10250$": "it is a valid host name",
     r".*PolicyOptions\.[\w-]+: value case: (TRUE|True)$": "it means true, as in the kubelet",
 }
 FILE_EXCEPTIONS = {r".*: directory separator: config/d/": "pinfold looks only one level deep for misplaced files"}

@@ -25,7 +25,6 @@ MORE_ENTRIES = (
 EXCEPTIONS = {
     r".*(/queue|\.pod-group-name|\.priorityClassName): value": "only the queue objects tell; test_queue_objects.py has these",
     r".*\.gpu-\w+: value (?!unquoted)": "only KAI-Scheduler allocates GPUs",
-    r".*/skip-podgrouper: value (?!unquoted|type)": "as in KAI-Scheduler, every other value is valid, and means false",
     r".*\.nri\.io\S*: value case": "this value has no case",
 }
 

@@ -19,7 +19,6 @@ EXCEPTIONS = {
         "pinfold does not use it, and kubectl rejects it"
     ),
     r"spec\.volumes|.*\.volumeMounts": "pinfold does not use volumes",
-    r".*\.cpu: value quantity: 1m$": "beside a pinned container, it looks like a sidecar, which gets a note but no advice",
     r".*\.restartPolicy: level": "a pod has that field too",
     r".*\.memory: value typo: [0-9]+[MG]$": "it is a valid amount of nearly the same size",
     r".*\.cpu: value typo: [0-9]+n$": "it is a valid fraction, which the output shows with the remedy for any fraction",

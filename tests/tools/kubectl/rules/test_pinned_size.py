@@ -18,7 +18,7 @@ from tests.docs.pages import ROOT, fenced
 from tests.harness.nodes import named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.occupancy.cluster.agents import Worker, list_container_ids, small
-from tests.parts.scheduler.rules.recipe import REFERENCE, is_pinned
+from tests.parts.scheduler.rules.recipe import is_pinned
 
 SIDECAR = guaranteed("100m", "128Mi", "exporter")
 POD_LEVEL = {"topology_scope": "pod", "feature_gates": {"PodLevelResourceManagers": True}}
@@ -229,8 +229,9 @@ def test_memory_is_waited_for_on_a_node_that_pins_no_cpus(config, build):
 
 
 def test_agent_publishes_the_fields_that_the_reference_shows():
-    section = REFERENCE.read_text().partition("\n### The status of a pod\n")[2].partition("\n#")[0]
-    (shown,) = (json.loads(block) for block in fenced(REFERENCE, "json") if block in section)
+    page = ROOT / "docs/reference/commands.md"
+    section = page.read_text().partition("\n### The status of a pod\n")[2].partition("\n#")[0]
+    (shown,) = (json.loads(block) for block in fenced(page, "json") if block in section)
     pod = replace(named("db", guaranteed("4", name="main")), uid=shown["uid"], generation=3)
     document = Worker(small(), pod).pod("db")
     assert shown.items() <= json.loads(document["metadata"]["annotations"][STATUS_ANNOTATION]).items()

@@ -5,7 +5,7 @@ import warnings
 
 from pinfold.proto import cri_runtime_v1_pb2 as pinfold_dot_proto_dot_cri__runtime__v1__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in pinfold/proto/cri_runtime_v1_pb2_grpc.py depends on'
+        + ' but the generated code in pinfold/proto/cri_runtime_v1_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class RuntimeServiceStub(object):
+class RuntimeServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -66,7 +66,7 @@ class RuntimeServiceStub(object):
                 _registered_method=True)
 
 
-class RuntimeServiceServicer(object):
+class RuntimeServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Version(self, request, context):
@@ -146,7 +146,7 @@ def add_RuntimeServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RuntimeService(object):
+class RuntimeService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

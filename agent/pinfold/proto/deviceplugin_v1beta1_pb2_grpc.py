@@ -5,7 +5,7 @@ import warnings
 
 from pinfold.proto import deviceplugin_v1beta1_pb2 as pinfold_dot_proto_dot_deviceplugin__v1beta1__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in pinfold/proto/deviceplugin_v1beta1_pb2_grpc.py depends on'
+        + ' but the generated code in pinfold/proto/deviceplugin_v1beta1_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class RegistrationStub(object):
+class RegistrationStub:
     """Served by the kubelet.
     """
 
@@ -42,7 +42,7 @@ class RegistrationStub(object):
                 _registered_method=True)
 
 
-class RegistrationServicer(object):
+class RegistrationServicer:
     """Served by the kubelet.
     """
 
@@ -68,7 +68,7 @@ def add_RegistrationServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Registration(object):
+class Registration:
     """Served by the kubelet.
     """
 
@@ -100,7 +100,7 @@ class Registration(object):
             _registered_method=True)
 
 
-class DevicePluginStub(object):
+class DevicePluginStub:
     """Served by the plugin.
     """
 
@@ -127,7 +127,7 @@ class DevicePluginStub(object):
                 _registered_method=True)
 
 
-class DevicePluginServicer(object):
+class DevicePluginServicer:
     """Served by the plugin.
     """
 
@@ -176,7 +176,7 @@ def add_DevicePluginServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DevicePlugin(object):
+class DevicePlugin:
     """Served by the plugin.
     """
 

@@ -3,8 +3,8 @@
     python -m pinfold.proto.generate            writes *_pb2.py, *_pb2_grpc.py and their .pyi beside the .proto files
     python -m pinfold.proto.generate --check    lists the outdated files, and exits with status 1 if there are any
 
-Generated code requires the grpcio and protobuf of its compiler, or later ones. The compiler is therefore an old one, so that
-programs with older versions can import `pinfold.client`.
+Generated code requires the grpcio and protobuf of its compiler, or later ones. When you upgrade grpcio-tools, raise their
+minimum versions in pyproject.toml too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from pathlib import Path
 FOLDER = Path(__file__).resolve().parent
 ROOT = FOLDER.parent.parent
 PATTERNS = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
-_COMPILER_VERSION = "1.75.1"  # of grpcio-tools; the minimums in pyproject.toml follow from it
 
 
 def compile_protos(output: Path) -> None:
@@ -35,16 +34,12 @@ def compile_protos(output: Path) -> None:
 
 
 def run_protoc(sources: Sequence[Path], *outputs: str) -> None:
-    """Run the compiler. It is installed at the first use, apart from the other packages, whose protobuf it would lower."""
-    compiler = Path(sys.prefix, "share", f"grpcio-tools-{_COMPILER_VERSION}")
-    if not (compiler / "grpc_tools").is_dir():
-        install = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps", f"--target={compiler}"]
-        subprocess.run([*install, f"grpcio-tools=={_COMPILER_VERSION}"], check=True)
+    """Run the compiler of grpcio-tools."""
     # protoc looks up the mypy plugins in PATH, and the virtual environment may not be activated.
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)))
     names = [str(each.relative_to(ROOT)) for each in sources]
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT}", *outputs, *names]
-    subprocess.run(command, check=True, cwd=ROOT, env={**os.environ, "PATH": path, "PYTHONPATH": str(compiler)})
+    subprocess.run(command, check=True, cwd=ROOT, env={**os.environ, "PATH": path})
 
 
 def generated(folder: Path) -> dict[str, bytes]:

@@ -5,7 +5,7 @@ import warnings
 
 from pinfold.proto import node_v1_pb2 as pinfold_dot_proto_dot_node__v1__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in pinfold/proto/node_v1_pb2_grpc.py depends on'
+        + ' but the generated code in pinfold/proto/node_v1_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class NodeStub(object):
+class NodeStub:
     """A watch ends with `ABORTED` if the client stops reading.
     """
 
@@ -62,7 +62,7 @@ class NodeStub(object):
                 _registered_method=True)
 
 
-class NodeServicer(object):
+class NodeServicer:
     """A watch ends with `ABORTED` if the client stops reading.
     """
 
@@ -143,7 +143,7 @@ def add_NodeServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Node(object):
+class Node:
     """A watch ends with `ABORTED` if the client stops reading.
     """
 

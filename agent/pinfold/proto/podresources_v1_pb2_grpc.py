@@ -5,7 +5,7 @@ import warnings
 
 from pinfold.proto import podresources_v1_pb2 as pinfold_dot_proto_dot_podresources__v1__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in pinfold/proto/podresources_v1_pb2_grpc.py depends on'
+        + ' but the generated code in pinfold/proto/podresources_v1_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PodResourcesListerStub(object):
+class PodResourcesListerStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -51,7 +51,7 @@ class PodResourcesListerStub(object):
                 _registered_method=True)
 
 
-class PodResourcesListerServicer(object):
+class PodResourcesListerServicer:
     """Missing associated documentation comment in .proto file."""
 
     def List(self, request, context):
@@ -101,7 +101,7 @@ def add_PodResourcesListerServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PodResourcesLister(object):
+class PodResourcesLister:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

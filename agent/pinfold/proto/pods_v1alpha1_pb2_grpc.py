@@ -5,7 +5,7 @@ import warnings
 
 from pinfold.proto import pods_v1alpha1_pb2 as pinfold_dot_proto_dot_pods__v1alpha1__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in pinfold/proto/pods_v1alpha1_pb2_grpc.py depends on'
+        + ' but the generated code in pinfold/proto/pods_v1alpha1_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PodsStub(object):
+class PodsStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -51,7 +51,7 @@ class PodsStub(object):
                 _registered_method=True)
 
 
-class PodsServicer(object):
+class PodsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def WatchPods(self, request, context):
@@ -100,7 +100,7 @@ def add_PodsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Pods(object):
+class Pods:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

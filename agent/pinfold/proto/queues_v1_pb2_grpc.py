@@ -5,7 +5,7 @@ import warnings
 
 from pinfold.proto import queues_v1_pb2 as pinfold_dot_proto_dot_queues__v1__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in pinfold/proto/queues_v1_pb2_grpc.py depends on'
+        + ' but the generated code in pinfold/proto/queues_v1_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class QueuesStub(object):
+class QueuesStub:
     """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
     `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
     replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
@@ -80,7 +80,7 @@ class QueuesStub(object):
                 _registered_method=True)
 
 
-class QueuesServicer(object):
+class QueuesServicer:
     """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
     `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
     replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.
@@ -194,7 +194,7 @@ def add_QueuesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Queues(object):
+class Queues:
     """A call fails with `NOT_FOUND` if the queue or job does not exist, and with `INVALID_ARGUMENT` if the request is invalid.
     `FAILED_PRECONDITION` means that the accountant has not read the queues and pod groups yet. `UNAVAILABLE` means that this
     replica is a standby and cannot reach the Lease holder. `RESOURCE_EXHAUSTED` means that there are too many concurrent requests.

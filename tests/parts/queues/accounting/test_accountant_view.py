@@ -65,10 +65,10 @@ class ViewFixture:
     now: float = 0
 
     def step(self, data: st.DataObject) -> None:
-        self.now += data.draw(st.sampled_from([1, 100]), "seconds")
+        self.now += data.draw(st.sampled_from([1, 100]), label="seconds")
         self.generation += 1
-        node = f"n{data.draw(st.integers(0, 2), 'node')}"
-        match data.draw(st.sampled_from(["objects", "report", "report", "tick", "release", "resize"]), "step"):
+        node = f"n{data.draw(st.integers(0, 2), label='node')}"
+        match data.draw(st.sampled_from(["objects", "report", "report", "tick", "release", "resize"]), label="step"):
             case "objects":
                 self.found.take_objects(data.draw(clusters()), self.now)
             case "report":
@@ -94,7 +94,7 @@ class ViewFixture:
 def test_incremental_view_equals_full_view(data: st.DataObject, total: ResourceQuantities | None) -> None:
     world = ViewFixture()
     world.update(total)
-    for _ in range(data.draw(st.integers(1, 12), "steps")):
+    for _ in range(data.draw(st.integers(1, 12), label="steps")):
         world.step(data)
         world.update(total)
 

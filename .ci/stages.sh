@@ -12,7 +12,9 @@ stage_packages() {
     apt-get -qq install -y --no-install-recommends make python3-venv > /dev/null
     make venv
     .venv/bin/python -m tests.rotation select > "$work/rotation"
-    [ "$selected" = "packages lint" ] || rotating make packages
+    [ "$selected" != "packages lint" ] || return 0
+    rotating make packages
+    cp -a "$(.venv/bin/python -m tests.e2e.packages python)/.." "$work/python" # only root can read the cache
 }
 
 rotating() { PINFOLD_ROTATION=$(< "$work/rotation") "$@"; }
@@ -44,14 +46,14 @@ copy_checkout() { # the name of the copy, pathspecs
     chown -R nobody:nogroup "$work/home"
 }
 
-# As a newcomer: no privileges, the usual descriptor limit, the system's Python, and a copy of the checkout.
+# As a newcomer: no privileges, the usual descriptor limit, the Python of .python-version, and a copy of the checkout.
 # The PID namespace hides the kubelets and agents of the test cluster.
 unprivileged() ( # the name of the copy, commands
     cd "$work/home/$1"
     ulimit -n 1024
     weighted tests unshare --pid --fork --kill-child --mount-proc bash -c '"$@"; exit' init \
         setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
-        env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH=/usr/local/bin:/usr/bin:/bin bash -euc "$2"
+        env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH="$work/python/bin:/usr/local/bin:/usr/bin:/bin" bash -euc "$2"
 )
 
 stage_test() {
@@ -91,11 +93,10 @@ stage_cluster() {
     rotating .venv/bin/python -m tests.rotation passed cluster
 }
 
-# The installed wheel, on the Python of the image.
+# The installed wheel, on Debian's Python, which is the oldest that pinfold supports.
 stage_wheel() {
     .venv/bin/python -m build --wheel --no-isolation --outdir "$work/dist" > /dev/null
-    cp -a "$(.venv/bin/python -m tests.e2e.packages python)/.." "$work/python" # only root can read the cache
-    "$work/python/bin/python3" -m venv "$work/venv"
+    /usr/bin/python3 -m venv "$work/venv"
     "$work/venv/bin/pip" install -q --no-deps -r requirements.lock
     "$work/venv/bin/pip" install -q --no-deps "$work"/dist/*.whl
     copy_checkout wheel ':!agent'

@@ -1,7 +1,7 @@
 """Memory, CPU time and wake-ups of the chart's agent with 250 pods, compared with the previous release. Needs root.
 
 The agent is a plain `pinfold run` with the chart's default configuration and the image's environment, in the Python
-that runs this benchmark. The image has Python 3.12. The node is that of `large_node`, with 288 CPUs, and all of its
+that runs this benchmark. The image has Python 3.15. The node is that of `large_node`, with 288 CPUs, and all of its
 simulation is in another process. Of the pods, 60 are pinned, 40 Guaranteed with fractions of a CPU, and 150 Burstable.
 They have 650 running containers, and about 15 KiB of JSON each.
 

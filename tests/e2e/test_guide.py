@@ -62,7 +62,8 @@ def test_agent_has_the_kubernetes_version_of_its_node(cluster):
 
 def test_the_image_has_bytecode_for_the_standard_library(cluster):
     assert (
-        cluster.in_agent("python3", "-c", "import asyncio, os; print(os.path.exists(asyncio.__cached__))") == "True\n"
+        cluster.in_agent("python3", "-c", "import asyncio, os; print(os.path.exists(asyncio.__spec__.cached))")
+        == "True\n"
     )
 
 

@@ -38,6 +38,7 @@ def earlier(tmp_path_factory, environment):
     with launched(agent):
         agent.manifest("db", pod_text("db", "2"))
         agent.until(lambda status: status["ready"] and status["pods"])
+        agent.until_logged('"admitted"')
         yield agent
 
 

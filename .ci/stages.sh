@@ -14,7 +14,10 @@ stage_packages() {
     .venv/bin/python -m tests.rotation select > "$work/rotation"
     [ "$selected" != "packages lint" ] || return 0
     rotating make packages
-    cp -a "$(.venv/bin/python -m tests.e2e.packages python)/.." "$work/python" # only root can read the cache
+    # For `unprivileged`, which cannot read root's Python. Only the link is on its PATH, which keeps Debian's other programs.
+    micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$work/python" "python=$(< .python-version)"
+    mkdir "$work/bin"
+    ln -s "$work/python/bin/python3" "$work/bin"
 }
 
 rotating() { PINFOLD_ROTATION=$(< "$work/rotation") "$@"; }
@@ -53,7 +56,7 @@ unprivileged() ( # the name of the copy, commands
     ulimit -n 1024
     weighted tests unshare --pid --fork --kill-child --mount-proc bash -c '"$@"; exit' init \
         setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
-        env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH="$work/python/bin:/usr/local/bin:/usr/bin:/bin" bash -euc "$2"
+        env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH="$work/bin:/usr/local/bin:/usr/bin:/bin" bash -euc "$2"
 )
 
 stage_test() {

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import pinfold
 from pinfold.support.log import JSONFormatter, PlainFormatter, is_journal_stream
 from tests.harness.start_gate import gated
 from tests.harness.state_managers import rules
@@ -174,7 +175,7 @@ def test_terminal_output_is_plain_text_with_control_characters_escaped(
 def test_log_event_names_contain_no_formatted_values() -> None:
     calls = [
         (path.name, node)
-        for path in (Path(__file__).parents[2] / "agent").rglob("*.py")
+        for path in Path(pinfold.__file__).parent.rglob("*.py")
         if path.parent.name != "client"  # a library: it logs through its caller's handlers, which show only the message
         if "getLogger" in (source := path.read_text())
         for node in ast.walk(ast.parse(source))

@@ -336,7 +336,7 @@ class TestWithThePlugin:
         if rounds := int(os.environ.get("PINFOLD_OUTAGE_ROUNDS", "0")):
             for step in ["freeze"] + ["roll out", "kill"] * rounds:
                 device_outages.interrupt_agent(numa, [step])
-        assert device_outages.read_peak_mebibytes(numa) <= 50
+        assert device_outages.read_peak_mebibytes(numa) <= 45
 
     @pytest.mark.exhaustive("device-outages")
     def test_no_job_fails_while_the_plugin_is_replaced_or_the_agent_is_frozen(self, cluster, numa):

@@ -3,7 +3,7 @@
 The kubelet waits for a plugin without a timeout, and rejects pods while there is none. So the plugin is a small process of its
 own (process.py), which outlives the agent. The agent registers itself only while no such process runs (in_agent.py).
 
-Both use server.py, registration.py and the files of directory.py. The process may use 50 MiB, so these modules import neither
+Both use server.py, registration.py and the files of directory.py. The process may use 45 MiB, so these modules import neither
 the configuration nor the model of pods.
 
 Start in feature.py for the agent's side, and in process.py for the plugin's.

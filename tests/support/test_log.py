@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import io
 import json
 import logging
 import os
@@ -53,9 +52,9 @@ def test_command_errors_are_written_to_journald_at_error_priority(
     assert hint.startswith(f"{prefix}         hint:")
 
 
-def test_stream_without_file_descriptor_is_not_detected_as_journald() -> None:
+def test_closed_stream_is_not_detected_as_journald() -> None:
 
-    assert not is_journal_stream(io.StringIO())
+    assert not is_journal_stream(-1)
 
 
 LOG = (

@@ -208,9 +208,9 @@ def _print_usage_error(error: click.ClickException) -> None:
 
 
 def _print_error(error: AgentError) -> None:
-    from pinfold.support.log import ERROR_PREFIX, is_journal_stream
+    from pinfold.support.log import ERROR_PREFIX, STDERR, is_journal_stream
 
-    prefix = ERROR_PREFIX if is_journal_stream(sys.stderr) else ""
+    prefix = ERROR_PREFIX if is_journal_stream(STDERR) else ""
     first, *others = error.lines
     if (socket := os.environ.get(SOCKET_VARIABLE)) and first.startswith(f"{Path(socket)}: "):
         error.hint = f"{error.hint}; this path is from {SOCKET_VARIABLE}".removeprefix("; ")

@@ -10,14 +10,14 @@ import logging
 import os
 import queue
 import select
-import sys
 import threading
 from datetime import UTC, datetime
-from typing import NamedTuple, TextIO
+from typing import NamedTuple
 
 from pinfold.model.text.safe_text import visible
 from pinfold.support.display.table import Tone, toned
 
+STDERR = 2  # the file descriptor
 ERROR_PREFIX = "<3>"  # sd-daemon(3): the priority of a line, for the journal
 _DROPPED = "log lines dropped: their reader had stopped"
 _LOST = "log lines lost: they could not be written"
@@ -103,15 +103,15 @@ class JSONFormatter(logging.Formatter):
         return json.dumps(line)
 
 
-def is_journal_stream(stream: TextIO) -> bool:
-    """Return whether the stream is connected to the journal.
+def is_journal_stream(descriptor: int) -> bool:
+    """Return whether the file descriptor is connected to the journal.
 
     JOURNAL_STREAM identifies that stream by device and inode (systemd.exec(5)). Checking only that the variable is
     set is not enough, because a shell started by a service inherits it.
     """
     try:
-        facts = os.fstat(stream.fileno())
-    except (OSError, ValueError):
+        facts = os.fstat(descriptor)
+    except OSError:
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{facts.st_dev}:{facts.st_ino}"
 
@@ -202,12 +202,12 @@ class NonBlockingHandler(logging.Handler):
             self._written.wait_for(lambda: not self._waiting, self._flush_timeout_seconds)
 
 
-def configure_logging(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
-    """Configure logging to `stream`, in journal, terminal or JSON format depending on the type of the stream."""
-    handler = NonBlockingHandler(stream.fileno())
-    if is_journal_stream(stream):
+def configure_logging(*, verbose: bool = False) -> None:
+    """Configure logging to standard error, in journal, terminal or JSON format depending on the type of that stream."""
+    handler = NonBlockingHandler(STDERR)
+    if is_journal_stream(STDERR):
         handler.setFormatter(PlainFormatter(journal=True))
-    elif stream.isatty():
+    elif os.isatty(STDERR):
         handler.setFormatter(PlainFormatter(journal=False))
     else:
         handler.setFormatter(JSONFormatter())

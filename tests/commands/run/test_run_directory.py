@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-import pinfold.support.log  # noqa: F401 - it keeps the sys.stderr of its import, and that of capsys has no descriptor
 from pinfold.commands.cli import main
 from pinfold.commands.common.agent_discovery import (
     CONTROL_SOCKET,

@@ -12,12 +12,13 @@ import pytest
 from pinfold.occupancy.formats.heartbeat import Heartbeat
 from pinfold.occupancy.rules.values import Pinning
 from pinfold.policies.admission.pod import admit_pod
-from pinfold.policies.node_fit import OutOfResource, check_node_fit
+from pinfold.policies.node_fit import OutOfResource
 from tests.docs.room_recipe import find_room
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
 from tests.occupancy.cluster.agents import Worker
 from tests.policies.cpu_machines import regular
+from tests.policies.node_fit import check_fit_beside
 from tests.reconcile.resizing import capacity
 
 KUBELET = capacity("cpu=16 memory=24Gi pods=6")  # it reserves no CPU, although pinfold does
@@ -32,7 +33,7 @@ def list_objects(worker, heartbeat=None, *, status=True):
 
 def kubelet_admits(worker, pod):
     try:
-        check_node_fit(KUBELET, worker.pods.values(), pod)
+        check_fit_beside(KUBELET, worker.pods.values(), pod)
     except OutOfResource:
         return False
     return True

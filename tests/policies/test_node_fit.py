@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from pinfold.model.pod import Pod
-from pinfold.policies.node_fit import NodeCapacity, OutOfResource, check_node_fit, in_words
+from pinfold.policies.node_fit import NodeCapacity, OutOfResource, PodAmounts, in_words
 from tests.harness.nodes import named
 from tests.harness.pods import amounts, app, guaranteed, init, sized
+from tests.policies.node_fit import check_fit_beside
 
 ROOM = NodeCapacity(
     amounts("cpu=8 memory=16Gi pods=3"),
@@ -83,10 +84,10 @@ def test_pod_is_rejected_if_requests_exceed_allocatable_resources(
     running: list[Pod], pod: Pod, reason: str | None, numbers: tuple[int, int, int] | None
 ) -> None:
     if reason is None:
-        check_node_fit(ROOM, running, pod)
+        check_fit_beside(ROOM, running, pod)
         return
     with pytest.raises(OutOfResource) as caught:
-        check_node_fit(ROOM, running, pod)
+        check_fit_beside(ROOM, running, pod)
     assert caught.value.reason == reason
     assert numbers is not None
     requested, used, capacity = numbers
@@ -102,34 +103,37 @@ def test_pod_is_rejected_if_requests_exceed_allocatable_resources(
 
 
 def test_cached_requests_are_recomputed_when_pod_changes() -> None:
+    cache = PodAmounts()
     new = named("p", guaranteed("1"))
     for size, fits in (("7", False), ("6", True), ("7", False)):
         running = [named("a", guaranteed(size)), named("b")]
         if fits:
-            check_node_fit(ROOM, running, new)
+            check_fit_beside(ROOM, running, new, cache)
         else:
             with pytest.raises(OutOfResource, match="requested: 1000, used: 7000"):
-                check_node_fit(ROOM, running, new)
+                check_fit_beside(ROOM, running, new, cache)
 
 
 def test_cached_usage_is_updated_when_pods_are_added_or_removed() -> None:
+    cache = PodAmounts()
     new = named("p", guaranteed("1"))
     first, second = named("a", guaranteed("4")), named("b", guaranteed("3"))
-    check_node_fit(ROOM, [first], new)
+    check_fit_beside(ROOM, [first], new, cache)
     with pytest.raises(OutOfResource, match="used: 7000"):
-        check_node_fit(ROOM, [first, second], new)
-    check_node_fit(ROOM, [second], new)
+        check_fit_beside(ROOM, [first, second], new, cache)
+    check_fit_beside(ROOM, [second], new, cache)
     with pytest.raises(OutOfResource, match="used: 7000"):
-        check_node_fit(ROOM, [first, second], named("q", app("cpu=501m")))
+        check_fit_beside(ROOM, [first, second], named("q", app("cpu=501m")), cache)
 
 
 def test_fit_check_uses_current_size_of_running_pods() -> None:
+    cache = PodAmounts()
     coming = named("p", app("cpu=1"))
     small, large = named("a", guaranteed("1")), named("a", guaranteed("7"))
-    check_node_fit(ROOM, [small], coming)
+    check_fit_beside(ROOM, [small], coming, cache)
     with pytest.raises(OutOfResource):
-        check_node_fit(ROOM, [large], coming)
-    check_node_fit(ROOM, [small], coming)
+        check_fit_beside(ROOM, [large], coming, cache)
+    check_fit_beside(ROOM, [small], coming, cache)
 
 
 @pytest.mark.parametrize(

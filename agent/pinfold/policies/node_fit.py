@@ -107,12 +107,14 @@ class PodAmounts:
         census = self.census(pods)
         if census.requests is None:
             census.requests = _sum(
-                self.of(each.pod for uid, each in pods.items() if uid not in census.changing) if pods else ()
+                self._read_requests(each.pod for uid, each in pods.items() if uid not in census.changing)
+                if pods
+                else ()
             )
         changing = (pod_requests_as_integers(pod_with_counted_requests(each)) for each in census.changing.values())
         return _sum((census.requests, *changing))
 
-    def of(self, pods: Iterable[Pod]) -> list[Mapping[str, int]]:
+    def _read_requests(self, pods: Iterable[Pod]) -> list[Mapping[str, int]]:
         """Return each pod's requests by resource, as the integers that the kubelet compares."""
         before, self._cache, found = self._cache, {}, []
         for pod in pods:
@@ -125,31 +127,18 @@ class PodAmounts:
 
 
 def check_node_fit(
-    node: NodeCapacity,
-    running: Iterable[Pod],
-    pod: Pod,
-    amounts: PodAmounts | None = None,
-    *,
-    allocated: Pod | None = None,
+    node: NodeCapacity, pod_count: int, requests: Mapping[str, int], pod: Pod, allocated: Pod | None = None
 ) -> None:
-    """Check that a pod fits the node's allocatable resources together with the running pods.
+    """Check that a pod fits the node's allocatable resources together with the other pods.
 
     CPU is counted in millicores, and other resources in whole units. Only resources that the pod requests are checked.
 
-    amounts: a cache of the running pods' requests from the previous check.
+    pod_count, requests: the number and the total requests of the other pods.
     allocated: the pod at its size before a resize. If set, only increased requests are checked, so that a pod on an
         overcommitted node can shrink.
 
     Raises OutOfResource if the pod does not fit.
     """
-    others = [other for other in running if other.uid != pod.uid]
-    check_room_beside(node, len(others), _sum((amounts or PodAmounts()).of(others)), pod, allocated)
-
-
-def check_room_beside(
-    node: NodeCapacity, pod_count: int, requests: Mapping[str, int], pod: Pod, allocated: Pod | None = None
-) -> None:
-    """Like `check_node_fit`, for the number and the total requests of the other pods."""
     allocatable = node.allocatable
     if allocated is None and "pods" in allocatable and pod_count + 1 > allocatable["pods"].value():
         raise OutOfResource("pods", 1, pod_count, allocatable["pods"].value())

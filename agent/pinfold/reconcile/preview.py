@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import partial
 from typing import TYPE_CHECKING
 
 from pinfold.model.devices import NO_DEVICES, NodeDevices
@@ -14,7 +13,6 @@ from pinfold.model.state import Grants, PodRecord, Resize, ResizeState, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import answered, edited
@@ -110,10 +108,9 @@ def preview_resize(
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
-        running = map(partial(pod_with_resources_in_use, rule=managers.resize_rule), state.pods.values())
         from pinfold.policies.resize.decide import decide_resize
 
-        verdict = decide_resize(kubelet, node, Grants(), running, record, desired)
+        verdict = decide_resize(kubelet, node, Grants(), state.pods, record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)

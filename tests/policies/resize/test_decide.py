@@ -38,7 +38,8 @@ def decide_on_node(
     pods = (allocated, *others)
     held = admitted(managers, *pods)
     record = PodRecord(allocated, first=FirstGrant.of(held, allocated.uid))
-    return decide_resize(managers, capacity(room), held, pods, record, desired), held
+    records = {each.uid: PodRecord(each) for each in others} | {allocated.uid: record}
+    return decide_resize(managers, capacity(room), held, records, record, desired), held
 
 
 P = named("p", guaranteed("2"))
@@ -244,7 +245,7 @@ def test_pod_level_scale_up_is_infeasible_after_feature_gates_are_disabled() -> 
     now = node(regular(8), feature_gates={**EXCLUSIVE, **dict.fromkeys(gates, False)}, **POD)
     held = refit(now, admitted(managers_with_exclusive_resize(**POD), WHOLE))
     record = PodRecord(WHOLE, first=FirstGrant.of(held, "p"))
-    verdict = decide_resize(now, capacity("cpu=7 memory=64Gi"), held, [WHOLE], record, sizes(WHOLE, cpu(3)))
+    verdict = decide_resize(now, capacity("cpu=7 memory=64Gi"), held, {"p": record}, record, sizes(WHOLE, cpu(3)))
     assert verdict.state is ResizeState.INFEASIBLE
     assert verdict.grants is held
 

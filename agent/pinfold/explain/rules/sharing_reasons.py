@@ -257,19 +257,14 @@ def _offer_pod_level_resources(
     pod: Pod, reasons: dict[str, SharingReason], managers: Managers
 ) -> dict[str, SharingReason]:
     """Add `pod_resources` for the app containers that only other containers keep from being pinned."""
-    pinnable = []
-    sizes = []
-    for container in pod.containers:
-        if (
-            container.kind is ContainerKind.APP
-            and container_equivalent_guaranteed(container)
-            and exclusive_cpus(container)
-        ):
-            pinnable.append(container.name)
-        stated = maximum(container.resources.requests, container.resources.limits)
-        sizes.append((container.kind, {name: stated.get(name) or guess for name, guess in _SIDECAR_SIZE.items()}))
+    apps = [each for each in pod.containers if each.kind is ContainerKind.APP]
+    pinnable = [each.name for each in apps if container_equivalent_guaranteed(each) and exclusive_cpus(each)]
     if not pinnable or managers.cpu is None or all(map(container_equivalent_guaranteed, pod.containers)):
         return reasons
+    sizes = []
+    for container in pod.containers:
+        stated = maximum(container.resources.requests, container.resources.limits)
+        sizes.append((container.kind, {name: stated.get(name) or guess for name, guess in _SIDECAR_SIZE.items()}))
     total = aggregate(sizes)
     cpus = total[CPU].value()
     if managers.cpu.options.full_pcpus_only and managers.effective_scope is TopologyScope.POD:

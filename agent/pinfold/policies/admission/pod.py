@@ -25,7 +25,7 @@ from pinfold.policies.node_fit import (
     NodeCapacity,
     OutOfResource,
     PodAmounts,
-    check_room_beside,
+    check_node_fit,
     describe_resize_reservations,
 )
 from pinfold.policies.pods.charge import pod_with_admission_requests
@@ -96,7 +96,7 @@ def admit_pod(
     try:
         if node is not None:
             others = without_key(state.pods, pod.uid)
-            check_room_beside(node, len(others), amounts.sum_requests(others, counted), pod)
+            check_node_fit(node, len(others), amounts.sum_requests(others, counted), pod)
         if reserved:
             verdict, binding = admit_beside(reserved), [each for each in reserved if not each.is_soft]
             if not verdict.admitted and len(binding) < len(reserved):

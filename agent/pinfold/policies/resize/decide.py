@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from pinfold.model.cpuset import node_ids
 from pinfold.model.pod import ContainerKind, Pod, QOSClass, ResourceRequirements
@@ -30,7 +31,9 @@ from pinfold.policies.node_fit import (
     amount,
     check_node_fit,
     in_words,
+    pod_requests_as_integers,
 )
+from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
@@ -58,14 +61,14 @@ def decide_resize(
     managers: Managers,
     node: NodeCapacity,
     grants: Grants,
-    running: Iterable[Pod],
+    pods: Mapping[str, PodRecord],
     record: PodRecord,
     desired: Pod,
     amounts: PodAmounts | None = None,
 ) -> ResizeResult:
     """Decide whether a resize is allocated, deferred or infeasible.
 
-    running: all admitted pods, each with the resources that it currently occupies.
+    pods: all admitted pods. The others count with the resources that they currently occupy.
     amounts: a cache of the pods' requests, to reuse when deciding many resizes.
     """
     allocated = record.pod
@@ -86,8 +89,11 @@ def decide_resize(
         return ResizeResult(
             _NEVER, grants, rejection.reason, _append_shortfall_to_message(str(rejection), lacks), lacks
         )
+    in_use = partial(pod_with_resources_in_use, rule=managers.resize_rule)
+    others = (amounts or PodAmounts()).sum_requests(pods, in_use)
+    others.subtract(pod_requests_as_integers(in_use(pods[desired.uid])))
     try:
-        check_node_fit(node, running, desired, amounts, allocated=allocated)
+        check_node_fit(node, len(pods) - 1, others, desired, allocated)
     except OutOfResource as error:
         lacks = (node_shortfall(error), *(pinned_shortfall(managers, grants, desired) if rejection is not None else ()))
         return ResizeResult(ResizeState.DEFERRED, grants, error.reason, str(error), lacks)

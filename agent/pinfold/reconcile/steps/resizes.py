@@ -172,11 +172,10 @@ def _reject_resize(run: Reconciliation, record: PodRecord, result: ResizeResult)
 
 def decide_in_place(run: Reconciliation, record: PodRecord, desired: Pod, free: Grants) -> ResizeResult:
     """Decide on a resize that adds to or takes from the pod's allocation. `free` is from `Reconciliation.free_for`."""
-    in_use = partial(pod_with_resources_in_use, rule=run.managers.resize_rule)
-    running = map(in_use, run.state.pods.values())
-    result = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
+    result = decide_resize(run.managers, run.node, free, run.state.pods, record, desired, run.amounts)
     if result.reason != "OutOfmemory":
         return result
+    in_use = partial(pod_with_resources_in_use, rule=run.managers.resize_rule)
     others = (other for uid, other in run.state.pods.items() if uid != record.pod.uid)
     return replace(result, message=result.message + describe_resize_reservations("memory", others, in_use))
 

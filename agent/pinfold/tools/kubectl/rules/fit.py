@@ -15,7 +15,7 @@ from pinfold.errors import BadInputError
 from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask
 from pinfold.model.devices import PodDevices
-from pinfold.model.pod import Container, Pod, ResourceRequirements, add
+from pinfold.model.pod import Pod, add
 from pinfold.model.resource_claims import is_driver_name
 from pinfold.model.state import EMPTY_STATE, nodes_of
 from pinfold.model.text.kubelet_texts import describe_cause
@@ -33,7 +33,7 @@ from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import why_nothing_is_pinned
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.node_fit import NodeCapacity, OutOfResource, check_node_fit
+from pinfold.policies.node_fit import NodeCapacity, OutOfResource, amount, check_node_fit
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.reconcile.devices.assigned import asks_for_a_place
 from pinfold.reconcile.start_waits import describe_ignored_choice
@@ -178,16 +178,13 @@ def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
 
 
 def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
-    """Return an OutOfResource error if the pod exceeds the node's remaining allocatable resources, otherwise None.
-
-    The node's existing pods are represented by a single pod with their total requests.
-    """
+    """Return an OutOfResource error if the pod exceeds the node's remaining allocatable resources, otherwise None."""
     allocatable = dict(node.allocatable)
     if (max_pods := allocatable.pop("pods", None)) is not None and inputs.pod_count >= max_pods.value():
         return OutOfResource("pods", 1, inputs.pod_count, max_pods.value())
-    others = Pod("others", "others", containers=(Container("all", resources=ResourceRequirements(inputs.requested)),))
+    requested = {name: amount(name, quantity) for name, quantity in inputs.requested.items()}
     try:
-        check_node_fit(NodeCapacity(allocatable, allocatable), [others], pod)
+        check_node_fit(NodeCapacity(allocatable, allocatable), inputs.pod_count, requested, pod)
     except OutOfResource as lack:
         return lack
     return None

@@ -13,7 +13,6 @@ import pytest
 from pinfold import __version__
 from release.bundle import download
 from release.lock import locked
-from tests.e2e.packages import IMAGE_PYTHON
 from tests.systemd.cache import memory_directory, root_file_system
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,10 +47,6 @@ class Buildah:
 def folder() -> Iterator[Path]:
     with memory_directory() as directory:
         yield directory
-
-
-def test_the_base_image_has_the_python_of_development() -> None:
-    assert (ROOT / ".python-version").read_text().strip() == IMAGE_PYTHON
 
 
 @pytest.mark.exhaustive("image")

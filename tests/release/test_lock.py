@@ -9,6 +9,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from release.lock import CHECKOUT, LOCK, declared, locked
+from tests.e2e.packages import IMAGE_PYTHON
 
 SECTIONS = list(declared())
 
@@ -38,3 +39,7 @@ def test_installations_from_the_lock_file_do_not_resolve_dependencies(name):
     commands = re.findall(r'pip"? install [^&\n]* -r [^&\n]*', (CHECKOUT / name).read_text())
     assert commands
     assert [command for command in commands if "--no-deps" not in command] == []
+
+
+def test_the_base_image_has_the_python_of_development():
+    assert (CHECKOUT / ".python-version").read_text().strip() == IMAGE_PYTHON

@@ -338,10 +338,11 @@ def test_kernel_kills_a_frozen_process(node):
 
 
 @pytest.mark.long
-def test_process_needs_at_most_45_mib(node):
+def test_process_needs_at_most_23_mib_of_anonymous_memory(node):
+    """The mapped libraries add 21 to 26 MiB, depending on the installation. The cluster's tests check the image's total."""
     # For an unknown PINFOLD variable, the command imports the configuration to suggest a setting.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("COV", "PINFOLD"))}
-    # Every installation has bytecode. Compiling the modules would raise the peak by several MiB.
+    # Every installation has bytecode. Compiling the modules would take several MiB more.
     subprocess.run([sys.executable, "-c", "import pinfold.commands.cli, pinfold.commands.device_plugin"], check=True)
     command = [*PINFOLD, "device-plugin", f"--directory={node.directory.path}"]
     with node.kubelet.running(), subprocess.Popen(command, env=environment) as process:
@@ -354,4 +355,4 @@ def test_process_needs_at_most_45_mib(node):
             status = Path(f"/proc/{process.pid}/status").read_text()
         finally:
             process.kill()
-    assert int(status.partition("VmHWM:")[2].split()[0]) <= 45 * 1024
+    assert int(status.partition("RssAnon:")[2].split()[0]) <= 23 * 1024

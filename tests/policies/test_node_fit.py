@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from pinfold.model.pod import Pod
+from pinfold.model.state import EMPTY_STATE, PodRecord
+from pinfold.policies.admission.pod import admit_pod
+from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity, OutOfResource, PodAmounts, in_words
-from tests.harness.nodes import named
+from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, guaranteed, init, sized
+from tests.policies.cpu_machines import regular
 from tests.policies.node_fit import check_fit_beside
 
 ROOM = NodeCapacity(
@@ -62,9 +68,6 @@ ROOM = NodeCapacity(
         pytest.param([named(uid) for uid in "ab"], named("p"), None, None, id="exactly the pod limit"),
         pytest.param([named(uid) for uid in "abc"], named("p"), "OutOfpods", (1, 3, 3), id="pods"),
         pytest.param(
-            [named("p", guaranteed("7"))], named("p", guaranteed("7")), None, None, id="a pod is not counted twice"
-        ),
-        pytest.param(
             [],
             named("p", init("cpu=7"), init("cpu=6"), app("cpu=2")),
             None,
@@ -100,6 +103,13 @@ def test_pod_is_rejected_if_requests_exceed_allocatable_resources(
         reason.removeprefix("OutOf"),
         requested + used - capacity,
     )
+
+
+def test_admission_does_not_count_a_pod_twice() -> None:
+    managers, pod = node(regular(8)), named("p", app("cpu=7"))
+    state = replace(EMPTY_STATE, grants=fresh(managers), pods={"p": PodRecord(pod)})
+    assert admit_pod(managers, ROOM, state, pod).admitted
+    assert admit_pod(managers, ROOM, state, named("q", app("cpu=7"))).reason == "OutOfcpu"
 
 
 def test_cached_requests_are_recomputed_when_pod_changes() -> None:

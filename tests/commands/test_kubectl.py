@@ -19,13 +19,14 @@ import yaml
 
 from pinfold.model.problems import Problem
 from pinfold.occupancy.formats.heartbeat import Heartbeat
+from pinfold.support.progress import DELAY_SECONDS
 from tests.daemon.publish.tainted_node import DEDICATED, STARTUP
 from tests.e2e import packages
 from tests.harness.agents import PATIENCE_SECONDS, pod_text
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
 from tests.harness.ports import reserve_port
-from tests.harness.terminal import in_terminal, too_wide
+from tests.harness.terminal import capture_terminal, in_terminal, render_screen, too_wide
 from tests.harness.waiting import wait_until
 from tests.occupancy.cluster.agents import Worker, agent_pod, small
 from tests.policies.cpu_machines import regular
@@ -139,6 +140,19 @@ def test_tables_fit_the_terminal_also_for_a_large_node(tmp_path: Path, command: 
     assert (large.name in piped, "REASON" in piped, "REASON" in lines[0]) == (True, True, False)
     expected = {"nodes": "runtime was lost", "pods -A": "p0069", "fit -f": "TopologyAffinityError"}[command]
     assert expected in " ".join(" ".join(lines).split())
+
+
+def test_slow_server_shows_progress_and_leaves_only_the_table(server: APIServer, tmp_path: Path) -> None:
+    class SlowServer(APIServer):
+        def answer(self, asked, to):
+            if asked.path.endswith("/nodes"):
+                time.sleep(DELAY_SECONDS + 1)
+            super().answer(asked, to)
+
+    with user_of(SlowServer(server.objects), tmp_path, packages.kubernetes()) as user:
+        written = capture_terminal(["kubectl", "pinfold", "nodes", "-o", "name"], 80, user.environment)
+    assert "\rlisting nodes ... " in written
+    assert render_screen(written) == ["node/n1", "node/n2", "node/n3", ""]
 
 
 def test_json_and_yaml_output_contain_the_same_list(user: User) -> None:

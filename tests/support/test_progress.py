@@ -16,6 +16,7 @@ from pinfold.errors import AgentError
 from pinfold.support import progress
 from pinfold.support.output import print_document, print_line
 from pinfold.support.progress import report_progress
+from tests.harness.terminal import render_screen
 
 
 class Terminal:
@@ -33,13 +34,7 @@ class Terminal:
         with suppress(OSError):
             while data := os.read(self.outer, 4096):
                 self.received += data.decode()
-        lines = []
-        for line in self.received.split("\n"):
-            shown = ""
-            for part in line.split("\r"):
-                shown = part + shown[len(part) :]
-            lines.append(shown.rstrip())
-        return lines
+        return render_screen(self.received)
 
 
 @pytest.fixture(autouse=True)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 
 import pytest
 
 from pinfold.model.pod import Pod
-from pinfold.model.state import EMPTY_STATE, PodRecord
+from pinfold.model.state import EMPTY_STATE, PodPhase, PodRecord
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity, OutOfResource, PodAmounts, in_words
@@ -134,6 +135,33 @@ def test_cached_usage_is_updated_when_pods_are_added_or_removed() -> None:
     check_fit_beside(ROOM, [second], new, cache)
     with pytest.raises(OutOfResource, match="used: 7000"):
         check_fit_beside(ROOM, [first, second], named("q", app("cpu=501m")), cache)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_total_equals_the_sum_of_the_pods_after_any_changes(seed: int) -> None:
+    chance, amounts = random.Random(seed), PodAmounts()
+    pods, earlier, millicores = {}, [{}], {}
+    for number in range(300):
+        before, uid = pods, chance.choice("abcdef")
+        step = chance.choice(["put", "put", "terminate", "remove", "return"])
+        if step == "put":
+            pods = {**before, uid: PodRecord(named(uid, app(f"cpu={number + 1}m")))}
+            millicores[id(pods[uid].pod)] = number + 1
+            if uid not in before:
+                amounts.add(before, pods, pods[uid])
+        elif step == "terminate" and uid in before:
+            pods = {**before, uid: replace(before[uid], phase=PodPhase.TERMINATING)}
+        elif step == "remove":
+            pods = {other: record for other, record in before.items() if other != uid}
+        else:  # as a trial does
+            pods = chance.choice(earlier)
+        earlier.append(pods)
+        if chance.random() < 0.3:  # a kubelet's pod needs only the census
+            amounts.census(pods)
+        else:
+            total = amounts.sum_requests(pods, lambda record: record.pod)
+            assert total["cpu"] == sum(millicores[id(record.pod)] for record in pods.values())
+            total.clear()  # the caller owns the result
 
 
 def test_fit_check_uses_current_size_of_running_pods() -> None:

@@ -63,7 +63,7 @@ class PodCensus:
 
     pods: Mapping[str, PodRecord]
     changing: dict[str, PodRecord]
-    requests: Counter[str] | None = None  # the sum for all other pods; None until it is needed
+    is_counted: bool = False  # whether `PodAmounts` has the total of all other pods
 
 
 def _is_changing(record: PodRecord) -> bool:
@@ -79,7 +79,8 @@ class PodAmounts:
     """
 
     def __init__(self) -> None:
-        self._cache: dict[str, tuple[Pod, Mapping[str, int]]] = {}
+        self._counted: dict[str, tuple[Pod, Mapping[str, int]]] = {}  # with its requests, by UID
+        self._total = Counter[str]()  # of the counted pods
         self._census = PodCensus({}, {})
 
     def census(self, pods: Mapping[str, PodRecord]) -> PodCensus:
@@ -97,33 +98,41 @@ class PodAmounts:
         census.pods = after
         if _is_changing(record):
             census.changing[record.pod.uid] = record
-        elif census.requests is not None:
-            census.requests.update(pod_requests_as_integers(record.pod))
+        elif census.is_counted:
+            self._count(record.pod.uid, record.pod)
 
     def sum_requests(
         self, pods: Mapping[str, PodRecord], pod_with_counted_requests: Callable[[PodRecord], Pod]
     ) -> Counter[str]:
         """Return the total requests of these pods by resource."""
+        if not pods:  # a trial on an empty node must not replace the total
+            return Counter()
         census = self.census(pods)
-        if census.requests is None:
-            census.requests = _sum(
-                self._read_requests(each.pod for uid, each in pods.items() if uid not in census.changing)
-                if pods
-                else ()
-            )
-        changing = (pod_requests_as_integers(pod_with_counted_requests(each)) for each in census.changing.values())
-        return _sum((census.requests, *changing))
+        if not census.is_counted:
+            self._correct_total(census)
+        total = self._total.copy()
+        for record in census.changing.values():
+            total.update(pod_requests_as_integers(pod_with_counted_requests(record)))
+        return total
 
-    def _read_requests(self, pods: Iterable[Pod]) -> list[Mapping[str, int]]:
-        """Return each pod's requests by resource, as the integers that the kubelet compares."""
-        before, self._cache, found = self._cache, {}, []
-        for pod in pods:
-            known = before.get(pod.uid)
-            if known is None or known[0] is not pod:
-                known = pod, pod_requests_as_integers(pod)
-            self._cache[pod.uid] = known
-            found.append(known[1])
-        return found
+    def _correct_total(self, census: PodCensus) -> None:
+        """Account for the pods that have come, gone or changed since the last check."""
+        pods, changing = census.pods, census.changing
+        outdated = [
+            uid
+            for uid, (pod, _) in self._counted.items()
+            if uid not in pods or pods[uid].pod is not pod or uid in changing
+        ]
+        for uid in outdated:
+            self._total.subtract(self._counted.pop(uid)[1])
+        for uid in pods.keys() - self._counted.keys() - changing.keys():
+            self._count(uid, pods[uid].pod)
+        census.is_counted = True
+
+    def _count(self, uid: str, pod: Pod) -> None:
+        requests = pod_requests_as_integers(pod)
+        self._counted[uid] = pod, requests
+        self._total.update(requests)
 
 
 def check_node_fit(
@@ -180,14 +189,6 @@ def describe_resize_reservations(
     if not holders:
         return ""
     return HELD_BY + join_names([text for _, text in sorted(holders)], _MAX_LISTED_RESIZES)
-
-
-def _sum(requests: Iterable[Mapping[str, int]]) -> Counter[str]:
-    total = Counter[str]()
-    for each in requests:
-        for resource, size in each.items():
-            total[resource] += size
-    return total
 
 
 def pod_requests_as_integers(pod: Pod) -> dict[str, int]:

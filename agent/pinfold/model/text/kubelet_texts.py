@@ -36,6 +36,8 @@ def write_sentences(message: str) -> str:
     >>> write_sentences("Node didn't have enough resource: cpu, requested: 14000, used: 19000, capacity: 31000")
     'needs 14 CPUs, but other pods request 19 of 31'
     """
+    if not message:  # as for most of a cluster's pods
+        return message
     message = describe_cause(message)
     for pattern, sentence in _SENTENCES:
         message = re.sub(pattern, sentence, message)

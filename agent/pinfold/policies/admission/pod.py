@@ -90,13 +90,17 @@ def admit_pod(
     verdict = admit_beside(())
     if not verdict.admitted:
         return verdict
-    if reserved is None:
-        reserved = find_reservations(managers, held, pods_affecting_reservations(state, changing), before=pod.uid)
-    counted = partial(pod_with_admission_requests, rule=managers.resize_rule)
-    try:
-        if node is not None:
-            others = without_key(state.pods, pod.uid)
+    if node is not None:
+        counted = partial(pod_with_admission_requests, rule=managers.resize_rule)
+        others = without_key(state.pods, pod.uid)
+        try:
             check_node_fit(node, len(others), amounts.sum_requests(others, counted), pod)
+        except OutOfResource as rejection:
+            held_by = describe_resize_reservations(rejection.resource, changing, counted)
+            return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
+    if reserved is None:  # after the node fit, because each reservation costs a trial
+        reserved = find_reservations(managers, held, pods_affecting_reservations(state, changing), before=pod.uid)
+    try:
         if reserved:
             verdict, binding = admit_beside(reserved), [each for each in reserved if not each.is_soft]
             if not verdict.admitted and len(binding) < len(reserved):
@@ -106,9 +110,6 @@ def admit_pod(
                 return verdict.with_held_by(describe_reservations(managers, state, binding))
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
-    except OutOfResource as rejection:
-        held_by = describe_resize_reservations(rejection.resource, changing, counted)
-        return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
     except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, verdict.claims, rejection)
     return verdict

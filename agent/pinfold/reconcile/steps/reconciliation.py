@@ -150,7 +150,8 @@ class Reconciliation:
 
         If another pod's memory decrease is not applied yet, its previous memory still counts as allocated.
         """
-        return hold_back(self.state.grants, (other for uid, other in self.state.pods.items() if uid != record.pod.uid))
+        changing = self.amounts.census(self.state.pods).changing
+        return hold_back(self.state.grants, (other for uid, other in changing.items() if uid != record.pod.uid))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
         """Store the node's allocations after a resize of this pod.

@@ -159,6 +159,8 @@ def _reject_resize(run: Reconciliation, record: PodRecord, result: ResizeResult)
     """Record that a resize is deferred or infeasible."""
     resize = record.resize
     assert resize.desired is not None
+    if not run.needs_messages and result.state is resize.state is ResizeState.DEFERRED:
+        return  # only its message would change, and the next trial would then visit every pod again
     if (after := answered(record, result)) != record:
         run.put(after)
     if result.state is not resize.state:
@@ -176,7 +178,8 @@ def decide_in_place(run: Reconciliation, record: PodRecord, desired: Pod, free: 
     if result.reason != "OutOfmemory":
         return result
     in_use = partial(pod_with_resources_in_use, rule=run.managers.resize_rule)
-    others = (other for uid, other in run.state.pods.items() if uid != record.pod.uid)
+    changing = run.amounts.census(run.state.pods).changing
+    others = (other for uid, other in changing.items() if uid != record.pod.uid)
     return replace(result, message=result.message + describe_resize_reservations("memory", others, in_use))
 
 

@@ -18,7 +18,7 @@ esac
 
 program=/usr/local/bin/pinfold
 if ! "$program" uninstall --help > /dev/null 2>&1; then
-    echo "uninstall.sh: $program is missing, damaged or older than 0.3.0; to repair or upgrade it, run ./install.sh" >&2
+    echo "uninstall.sh: $program is missing or cannot uninstall; to repair or upgrade it, run ./install.sh" >&2
     exit 3
 fi
 exec "$program" uninstall --apply "$@"

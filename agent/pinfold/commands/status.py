@@ -237,7 +237,7 @@ def _format_agent_summary(agent: AgentEntry, now: float) -> str:
 
 def _format_host_isolation(isolation: HostIsolationEntry) -> str:
     cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
-    if waiting := isolation.get("waitingFor"):
+    if waiting := isolation["waitingFor"]:
         start = f"waiting for {join_names(waiting, 2)} to start pinned"
         if not isolation["cpus"]:
             return f"host isolation: {start}"

@@ -10,7 +10,6 @@ from pinfold.checkpoints.formats import state as state_format
 from pinfold.explain.snapshot import AdmissionSnapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
-from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.pods.formats.resource_lists import decode_resources, encode_resources
 from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_pod
@@ -96,12 +95,10 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             else decode_device_nodes(devices["allocatable"], "devices"),
             asked=None if devices["asked"] is None else frozenset(devices["asked"]),
             tokens={uid: frozenset(ids) for uid, ids in devices["tokens"].items()},
-            claimable=decode_device_nodes(devices.get("claimable", {}), "claimable"),
-            claims={uid: _decode_claims(*fields) for uid, fields in devices.get("claims", {}).items()},
+            claimable=decode_device_nodes(devices["claimable"], "claimable"),
+            claims={uid: _decode_claims(*fields) for uid, fields in devices["claims"].items()},
             **devices["plain"],
         ),
-        fields.get("queueLabel", QUEUE_LABEL),
-        tuple(
-            RejectedPod(decode_stored_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())
-        ),
+        fields["queueLabel"],
+        tuple(RejectedPod(decode_stored_pod(pod), reason, message) for pod, reason, message in fields["rejected"]),
     )

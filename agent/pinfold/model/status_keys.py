@@ -312,10 +312,8 @@ class HostIsolationEntry(TypedDict):
     """The state of host isolation."""
 
     cpus: Annotated[str, "The CPUs that the host is kept off."]
-    remainingCpus: NotRequired[Annotated[str, "The CPUs that the host keeps once every pin's workload has started."]]
-    waitingFor: NotRequired[
-        Annotated[list[str], "The pins whose CPUs the host keeps until their workloads start in their slices."]
-    ]
+    remainingCpus: Annotated[str, "The CPUs that the host keeps once every pin's workload has started."]
+    waitingFor: Annotated[list[str], "The pins whose CPUs the host keeps until their workloads start in their slices."]
     parts: Annotated[dict[str, IsolationPart], "Each isolated part of the host."]
 
 

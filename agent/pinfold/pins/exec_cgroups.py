@@ -59,7 +59,7 @@ class ExecUnits:
         Raises BadInputError if `process` is None, TaskError if the process has exited, or CgroupError.
         """
         if process is None:
-            hint = "the agent and the pinfold command have different versions; install the same version of both"
+            hint = "start the command with `pinfold exec`, which sends its process ID"
             raise BadInputError("the request has no process ID, but systemd needs one to start a scope", hint=hint)
         process.ensure_running()
         inside = group.parent

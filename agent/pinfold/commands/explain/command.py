@@ -23,7 +23,7 @@ from pinfold.commands.common.options import (
 )
 from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, is_file_argument, list_pin_names, read_manifest_files
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
-from pinfold.errors import AgentError, BadInputError
+from pinfold.errors import BadInputError
 from pinfold.explain.snapshot import AdmissionSnapshot
 from pinfold.model.pod import Pod
 from pinfold.model.queue import QUEUE_LABEL
@@ -105,11 +105,11 @@ def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
 
 
 def _choose_tone(explanation: Mapping[str, Any]) -> Tone:
-    if explanation.get("state"):
+    if explanation["state"]:
         return Tone.WARNING
     if fit := explanation.get("capacity", {}).get("fit"):
         return Tone.GOOD if fit == explanation["replicas"] else Tone.WARNING
-    if resize := explanation.get("resize"):
+    if resize := explanation["resize"]:
         return Tone.GOOD if resize == ResizeOutcome.ACCEPTED else Tone.BAD
     return Tone.GOOD if explanation["admitted"] else Tone.BAD
 
@@ -215,10 +215,6 @@ def _explain_manifest_file(
         found = decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=node.queue_label)
         return _explain_templates(node, found.templates)
     results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})["pods"]
-    if len(results) != len(decoded_file.templates):
-        raise AgentError(
-            f"{name}: the running agent is too old to check workloads", hint=f"restart the agent; {_OFFLINE_HINT}"
-        )
     return results
 
 

@@ -66,8 +66,8 @@ def describe_other_services(service: str, pod: PodEntry, node: Status) -> Iterat
             "or is not set on this Kubernetes node"
         )
         return
-    line = f"Other services: keep {format_cpus(CPUSet.parse(isolation.get('remainingCpus', '')))}"
-    if f"default/{pod['name']}" in isolation.get("waitingFor", ()):
+    line = f"Other services: keep {format_cpus(CPUSet.parse(isolation['remainingCpus']))}"
+    if f"default/{pod['name']}" in isolation["waitingFor"]:
         line += " after the restart" if service else " after the container's start"
     elif services["state"] == "pending":
         line += ", but have not moved yet; see `pinfold status`"

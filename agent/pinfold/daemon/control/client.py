@@ -1,7 +1,6 @@
 """The CLI's client for the control socket (`pinfold.daemon.control.server`), with the request types that `pinfold exec` uses.
 
-exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exist and the allocation is applied. A client
-omits `pid` and `started` if systemd cannot move its process into the cgroup.
+exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exist and the allocation is applied.
 
 exec-finished takes an ExecFinished after the command has exited, and returns {}.
 """

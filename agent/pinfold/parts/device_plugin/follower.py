@@ -167,7 +167,7 @@ class AgentFollower:
                 await self._server.wait_for_change()
                 continue
             status = await call_peer(self._agent_socket, "Report", problem.encode(errors="replace"))
-            if status in (grpc.StatusCode.OK, grpc.StatusCode.UNIMPLEMENTED):
+            if status is grpc.StatusCode.OK:
                 sent = state
             else:
                 await asyncio.sleep(_RETRY_SECONDS)

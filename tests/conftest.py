@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import re
 import shutil
@@ -17,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.workermanage import WorkerController
 
+from pinfold.support.log import NonBlockingHandler
 from pinfold.support.process.worker import Worker
 from pinfold.support.servers.loop import ServingLoop
 from tests import rotation
@@ -222,6 +224,15 @@ def pytest_runtest_makereport(
         report.outcome = "failed"
         report.longrepr = f"a real-part test was skipped in CI: {report.longrepr}"
     return report
+
+
+def pytest_runtest_teardown() -> None:
+    """Undo `configure_logging`, whose thread would write one test's log lines into the output of the next."""
+    for handler in logging.root.handlers[:]:
+        if isinstance(handler, NonBlockingHandler):
+            handler.flush()
+            logging.root.removeHandler(handler)
+            logging.root.setLevel(logging.WARNING)
 
 
 @pytest.fixture(scope="session")

@@ -625,14 +625,14 @@ class SourcesSection(Section):
 
 
 class EvictionSection(Section):
-    """Eviction of unplaced pods (pods that run without the exclusive CPUs or memory that they requested).
+    """Eviction of unplaced pods (pods that wait for, or run without, the exclusive CPUs or memory that they requested).
 
     Pods are evicted through the API server of `sources.apiserver`. Only kubelet-managed pods can be evicted. See
     `pinfold docs resize`.
     """
 
     afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
-    """How long a pod may run without its requested exclusive CPUs or memory before it is evicted."""
+    """How long a pod may lack its requested exclusive CPUs or memory before it is evicted."""
     intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
     """The minimum interval between evictions on this node.
     Each replica has its own time slot for eviction, so synchronize the nodes' clocks, and use the same `intervalSeconds`

@@ -82,7 +82,7 @@ def test_completion_of_a_command_name_imports_no_command():
     ("words", "status", "limit", "unneeded"),
     [
         ("explain --sample {pod}", 0, 275, ()),
-        ("config check --config {config}", 0, 190, ()),
+        ("config check --config {config}", 0, 165, ("ssl",)),
         ("doctor --config {config}", 0, 260, ()),
         ("checkpoint show {pod}", 1, 85, ("pydantic", "yaml")),
     ],

@@ -27,15 +27,12 @@ from pinfold.config.resolve.sources import build_pod_sources as pod_sources
 from pinfold.config.resolve.sources import resolve_accountant_connection, resolve_apiserver_connection
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError
-from pinfold.isolation.settings import check_service_isolation_support
 from pinfold.model.problems import Problem
 from pinfold.model.versions import ALIGN_BY_SOCKET, NEWEST_RULES_MINOR, is_version_at_least
 from pinfold.policies.feature_gates import known_gates, similar_gates_pattern
-from pinfold.startup.foreign_state import require_own_state
 from pinfold.support.servers.ports import HTTPAddressError, PortInUseError, bind_socket
 from pinfold.support.servers.sockets import SocketFile, SocketPathError, check_sockets_not_in_use
 from pinfold.support.servers.supervisor import describe_taken_port
-from pinfold.support.servers.tls import ServerTLS
 
 if TYPE_CHECKING:
     from pinfold.enforcement.formats.nri import NRIError
@@ -107,6 +104,8 @@ def _check_backend(config: Config, stack: ExitStack, get_kubelet: Callable[[], K
 def check_state_owner(config: Config, get_kubelet: Callable[[], Kubelet]) -> None:
     """Raise ForeignStateError if the agent would unpin the pods of this node's kubelet, because it cannot see them."""
     if config.enforcement.backend_traits.enforces_allocations and get_kubelet().is_present:
+        from pinfold.startup.foreign_state import require_own_state
+
         require_own_state(config)
 
 
@@ -222,6 +221,8 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
     section, key = loaded.config.enforcement, "enforcement.hostIsolation"
     if section.hostIsolation is None or not any(section.hostIsolation.model_dump().values()):
         return
+    from pinfold.isolation.settings import check_service_isolation_support
+
     if not section.backend_traits.enforces_allocations:
         yield f"{key} has no effect with enforcement.backend: none"
     elif (
@@ -306,6 +307,8 @@ def _check_queue_files(config: Config) -> None:
     for section in (queues.api, queues.webhook, queues.grpc):
         if section.port and section.certificate:
             client_ca = Path(section.clientCA) if section.clientCA else None
+            from pinfold.support.servers.tls import ServerTLS
+
             ServerTLS(Path(section.certificate), Path(section.key), client_ca).context()
 
 

@@ -11,11 +11,14 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING
 
 from pinfold.enforcement.cgroups.errors import CgroupAction, CgroupError, translate_os_error
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
-from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.model.cpuset import MAX_NODES
+
+if TYPE_CHECKING:
+    from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 
 _FILES = KernelCgroupFiles()
 _UNKNOWN_NODE = MAX_NODES

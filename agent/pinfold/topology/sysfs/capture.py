@@ -156,11 +156,12 @@ def capture_topology_files(root: Path) -> Iterator[tuple[str, bytes]]:
         for directory, names, leaves in os.walk(root / top):
             names[:] = sorted(name for name in names if _SEARCHED_DIRECTORIES.fullmatch(name))
             links = [name for name in names if Path(directory, name).is_symlink()]
+            parent = os.path.relpath(directory, root)
             for name in sorted((*leaves, *links)):
-                path = Path(directory, name)
-                relative = path.relative_to(root).as_posix()
+                relative = f"{parent}/{name}"
                 if relative not in seen and WANTED.fullmatch(relative):
                     seen.add(relative)
+                    path = Path(directory, name)
                     content = b"" if path.is_symlink() else _read_file(path)
                     if content is not None:
                         yield relative, content

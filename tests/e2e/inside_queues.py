@@ -94,7 +94,7 @@ def accountant(directory, url, **section):
 
 
 def allocated_cores(replica):
-    return replica.get(f"/v1/queue?name={NAMESPACE}")["queue"]["allocated"]["cpu"] / 1000
+    return replica.get("/v1/queue", name=NAMESPACE)["queue"]["allocated"]["cpu"] / 1000
 
 
 def growth_code(replica, pod, cores):

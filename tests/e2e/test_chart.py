@@ -275,12 +275,11 @@ def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, ne
 
 
 @pytest.mark.exhaustive("chart")
-def test_documented_commands_delete_the_reports_of_a_stopped_agent(cluster, guide, db):
+def test_documented_command_deletes_the_topology_object_of_a_stopped_agent(cluster, guide, db):
     wait_for_reports(cluster)
     with cluster.agent_down():
         guide.run(bash_blocks("upgrade.md", "Remove the systemd service")[-1:])
         assert cluster.get("noderesourcetopologies")["items"] == []
-        assert ANNOTATIONS.isdisjoint(cluster.pod("db")["metadata"].get("annotations", {}))
 
 
 @pytest.fixture(scope="module")

@@ -116,7 +116,7 @@ class DeviceManager(rpc.RegistrationServicer):
         self.directory.mkdir(exist_ok=True)
         for path in self.directory.iterdir():
             if not path.is_dir():
-                path.unlink()
+                path.unlink(missing_ok=True)  # a plugin that starts removes its dead sockets at the same time
         server = fake_grpc_server(2)
         rpc.add_RegistrationServicer_to_server(self, server)
         server.add_insecure_port(f"unix:{self.directory}/kubelet.sock")

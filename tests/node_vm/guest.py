@@ -96,6 +96,11 @@ def status() -> Any:
     return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0, any_version=True).call("status", {})
 
 
+def find_cgroups(pattern: str) -> list[Path]:
+    """Return the cgroups whose name matches. Python 3.11's `rglob` would fail if any cgroup is removed meanwhile."""
+    return [Path(directory) for directory, _, _ in os.walk(CGROUP) if Path(directory).match(pattern)]
+
+
 def cgroup_settings(group: Path) -> dict[str, str]:
     """Return a cgroup's cpuset and quota, and the affinity of its first process."""
     found = {

@@ -14,7 +14,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, allow_slow_passes, install_unit, sh, status, until
+from tests.node_vm.guest import CGROUP, JOB, allow_slow_passes, find_cgroups, install_unit, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
 from tests.node_vm.inside_services import UNITS, call, pinfold
 
@@ -48,7 +48,8 @@ def write_service(name: str, lines: str) -> None:
 
 
 def list_threads(name: str) -> list[int]:
-    return [int(each) for path in CGROUP.rglob(f"{name}.service/cgroup.threads") for each in path.read_text().split()]
+    groups = find_cgroups(f"{name}.service")
+    return [int(each) for group in groups for each in (group / "cgroup.threads").read_text().split()]
 
 
 def affinities(*names: str) -> dict[str, list[str]]:

@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from tests.node_vm import inside_default_isolation
-from tests.node_vm.guest import CGROUP, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import CGROUP, find_cgroups, install_unit, properties, run_steps, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
 from tests.node_vm.inside_services import pinfold
 
@@ -200,10 +200,11 @@ def affinities(*names: str) -> dict[str, str]:
     """Return the CPU affinity of each service's process; "" if it has none."""
     from pinfold.model.cpuset import CPUSet
 
-    pids = {name: [path.read_text().split() for path in CGROUP.rglob(f"{name}.service/cgroup.procs")] for name in names}
-    return {
-        name: str(CPUSet.of(os.sched_getaffinity(int(each[0][0])))) if any(each) else "" for name, each in pids.items()
-    }
+    found = {}
+    for name in names:
+        threads = inside_default_isolation.list_threads(name)
+        found[name] = str(CPUSet.of(os.sched_getaffinity(threads[0]))) if threads else ""
+    return found
 
 
 def hand_pinned_units() -> Any:
@@ -275,7 +276,7 @@ def hand_pinned_units() -> Any:
     names = bus.list_unit_names(["aff.*", "later.*", "numa.*", "plain.*", "rt*.slice", "sudden.*", "task-*"])
     from_systemd = query_unit_settings(bus, names)
     seen["systemd seconds"] = round(time.monotonic() - began, 1)
-    cgroups = [str(path.relative_to(CGROUP)) for path in CGROUP.rglob("*.service")]
+    cgroups = [str(path.relative_to(CGROUP)) for path in find_cgroups("*.service")]
     from_files = UnitReader(Path("/")).read(cgroups, nodes, (), asks_systemd=False).settings
     for source, found in (("systemd", from_systemd), ("files", from_files)):
         seen[source] = sorted({f"{each.cgroup} {each}" for each in found if each.subject in names})

@@ -384,7 +384,7 @@ class Steps:
         until("the pods", lambda: pods().keys() == {"shared", "pinned"})
         self.pids["pinned"] = start_in("pinned")
         until("the shared process to leave", lambda: allowed(self.pids["shared"]) != before)
-        groups = [path for path in Path("/sys/fs/cgroup").rglob(f"{self.parent}/**") if path.is_dir()]
+        groups = [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup") if f"/{self.parent}/" in f"{path}/"]
         return {
             "before": before,
             "now": self._allowed(),

@@ -53,8 +53,8 @@ def container(stub: v1_grpc.PodResourcesListerStub, name: str) -> v1.ContainerRe
     return stub.Get(request, timeout=2).pod_resources.containers[0]
 
 
-def upstream(path: Path, period: float = 0.1) -> dict[str, object]:
-    return {"socket": str(path), "periodSeconds": period, "timeoutSeconds": 0.3}
+def upstream(path: Path, period: float = 0.1, timeout: float = 10) -> dict[str, object]:
+    return {"socket": str(path), "periodSeconds": period, "timeoutSeconds": timeout}
 
 
 def test_only_device_data_is_merged_from_upstream(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ def test_only_device_data_is_merged_from_upstream(tmp_path: Path) -> None:
 def test_last_response_is_served_while_upstream_hangs(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", reserve_port()
     kubelet = Kubelet(pod("a"))
-    section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
+    section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path, timeout=0.3)}
     with serving(kubelet, path), running(tmp_path, podResources=section, http={"port": port}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

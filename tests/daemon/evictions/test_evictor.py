@@ -16,7 +16,7 @@ from pinfold.support.kube.access import ConnectionSettings
 from pinfold.support.kube.client import HTTPClient
 from tests.harness.faults import crash_once
 from tests.harness.nodes import named
-from tests.harness.waiting import wait_until
+from tests.harness.waiting import TIMEOUT_SECONDS, wait_until
 from tests.support.kube.servers import Answer, Asked, RunningHTTPServer, served
 
 POD = replace(named("web-1"), uid="u-1", namespace="shop")
@@ -24,7 +24,10 @@ POD = replace(named("web-1"), uid="u-1", namespace="shop")
 
 @contextmanager
 def running_evictor(
-    status: int, headers: Mapping[str, str] | None = None, slow: threading.Event | None = None
+    status: int,
+    headers: Mapping[str, str] | None = None,
+    slow: threading.Event | None = None,
+    timeout_seconds: float = TIMEOUT_SECONDS,
 ) -> Iterator[tuple[Evictor, RunningHTTPServer, list[EvictionResult]]]:
     """Run an evictor and a server that sends this response, immediately or once `slow` is set."""
     answers: list[EvictionResult] = []
@@ -35,7 +38,7 @@ def running_evictor(
         to.json({"kind": "Status", "message": f"said {status}"}, status, **(headers or {}))
 
     with served(answer) as part:
-        evictor = Evictor(HTTPClient(ConnectionSettings(part.url, timeout_seconds=0.3)), answers.append)
+        evictor = Evictor(HTTPClient(ConnectionSettings(part.url, timeout_seconds=timeout_seconds)), answers.append)
         evictor.worker.start()
         try:
             yield evictor, part, answers
@@ -85,16 +88,17 @@ def test_maps_error_statuses_to_outcomes(
         assert ("`create` on pods/eviction" in answer.hint) is (status == 403)
 
 
-def test_slow_server_times_out_and_retry_sends_same_request() -> None:
+def test_slow_server_times_out_and_retry_sends_same_request(monkeypatch) -> None:
     slow = threading.Event()
-    with running_evictor(201, slow=slow) as (evictor, part, answers):
+    with running_evictor(201, slow=slow, timeout_seconds=0.3) as (evictor, part, answers):
         evictor.evict(POD)
         part.until(lambda: bool(answers))
         assert answers[0].outcome is EvictionOutcome.FAILED
         assert "timed out after 0.3 s" in answers[0].message
         slow.set()
+        monkeypatch.setattr(evictor, "_server", HTTPClient(ConnectionSettings(part.url)))  # with the usual timeout
         evictor.evict(POD)
-        part.until(lambda: len(answers) == 2)
+        part.until(lambda: len(answers) == len(part.asked) == 2)
         assert answers[1].outcome is EvictionOutcome.EVICTED
         assert part.asked[0].body == part.asked[1].body
 

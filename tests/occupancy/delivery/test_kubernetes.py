@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -11,6 +12,7 @@ import pytest
 
 from pinfold.errors import AgentError
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, BoundPod
+from pinfold.occupancy.delivery.newest_report import ReportMailbox
 from pinfold.occupancy.delivery.options import WriterConflictError
 from pinfold.occupancy.delivery.topology_object import TopologyObjectWriter
 from pinfold.occupancy.formats.node_resource_topology import SparseNUMAIdsError
@@ -18,7 +20,7 @@ from pinfold.occupancy.formats.report import OBSERVED
 from tests.harness.faults import crash_once
 from tests.harness.nodes import named
 from tests.harness.pods import app, guaranteed
-from tests.harness.waiting import wait_until
+from tests.harness.waiting import TIMEOUT_SECONDS, wait_until
 from tests.occupancy.delivery.report_cluster import VALUE, Cluster, RunningWriter, busy_node, writing
 from tests.occupancy.formats.occupancy_reports import labelled_pod, report_of, small_node
 from tests.reconcile.resizing import sizes
@@ -43,13 +45,22 @@ def test_report_updates_need_no_extra_api_reads() -> None:
         assert cluster.reads() == reads
 
 
-def test_rate_limited_writer_sends_only_newest_state() -> None:
+def test_rate_limited_writer_sends_only_newest_state(monkeypatch) -> None:
     cluster, node = Cluster(), small_node()
-    with writing(cluster, topology_interval_seconds=0.5, topology_burst=1, placement=False) as running:
+    is_asleep, interval_has_passed = threading.Event(), threading.Event()
+
+    def sleep(mailbox, seconds):
+        is_asleep.set()
+        interval_has_passed.wait(TIMEOUT_SECONDS)
+
+    monkeypatch.setattr(ReportMailbox, "sleep_unless_stopped", sleep)
+    with writing(cluster, topology_interval_seconds=3600.0, topology_burst=1, placement=False) as running:
         running.show(node)
         for name in ("a", "b", "c"):
             node.want(named(name, guaranteed("1")))
             running.writer.submit(report_of(node))
+            wait_until(is_asleep.is_set)
+        interval_has_passed.set()
         wait_until(lambda: cluster.topologies["worker-1"]["zones"][0]["resources"][0]["available"] == "0", lambda: 0)
     assert cluster.writes() == 2
 

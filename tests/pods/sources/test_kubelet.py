@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,13 +21,13 @@ from pinfold.pods.sources.kubelet import KubeletSource
 from pinfold.pods.sources.source import PodSourceRunner
 from pinfold.support.kube.access import ConnectionSettings
 from tests.harness.shared import SHARED
-from tests.harness.waiting import wait_until
+from tests.harness.waiting import TIMEOUT_SECONDS, wait_until
 from tests.support.kube.servers import Answer, Asked, RunningHTTPServer, certificate, pod, pod_list, served
 
 
 @contextmanager
 def running_source(
-    *answers: Callable[[Answer], None], period: float = 0.02
+    *answers: Callable[[Answer], None], period: float = 0.02, timeout_seconds: float = TIMEOUT_SECONDS
 ) -> Iterator[tuple[PodSourceRunner, RunningHTTPServer]]:
     """Run a source and a kubelet that sends these responses in order, repeating the last one."""
     left = list(answers)
@@ -35,7 +36,7 @@ def running_source(
         (left.pop(0) if len(left) > 1 else left[0])(to)
 
     with served(answer) as part:
-        source = KubeletSource(ConnectionSettings(part.url, timeout_seconds=0.5), period).feed
+        source = KubeletSource(ConnectionSettings(part.url, timeout_seconds=timeout_seconds), period).feed
         source.start(lambda: None)
         try:
             yield source, part
@@ -99,12 +100,15 @@ def test_oversized_response_is_not_read_fully(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_slow_kubelet_times_out_and_is_retried() -> None:
-    def slow(to: Answer) -> None:
-        time.sleep(1.0)
-        pod_list_response(pod("late"))(to)
+    has_recovered = threading.Event()
 
-    with running_source(slow, pod_list_response(pod("a"))) as (source, _):
+    def slow(to: Answer) -> None:
+        has_recovered.wait(TIMEOUT_SECONDS)
+        pod_list_response(pod("a"))(to)
+
+    with running_source(slow, timeout_seconds=0.5) as (source, _):
         wait_until(lambda: "timed out after 0.5 s" in source.view().fault)
+        has_recovered.set()
         wait_until(lambda: pod_names(source) == ["a"])
 
 

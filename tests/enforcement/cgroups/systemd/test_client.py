@@ -88,7 +88,7 @@ def test_error_includes_unit_name_reason_and_hint(
     assert caught.value.hint
 
 
-def test_backs_off_after_systemd_times_out(manager: ScriptedManager) -> None:
+def test_backs_off_after_systemd_times_out(manager: ScriptedManager, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     bus = SystemdBus(manager.root, timeout_seconds=0.2, clock=lambda: now[0])
     manager.mute = True
@@ -98,14 +98,14 @@ def test_backs_off_after_systemd_times_out(manager: ScriptedManager) -> None:
         ):
             bus.stop(SLICE)
         manager.mute = False
+        monkeypatch.setattr(bus, "_timeout", 60)
         with pytest.raises(
             SystemdUnreachableError, match=r"call StopUnit skipped after a recent failure: timed out after 0.2 s"
         ):
             bus.stop(SLICE)
-        assert len(manager.calls) == 1
         now[0] += 31
         bus.stop(SLICE)
-    assert len(manager.calls) == 2
+    assert manager.connections == 2  # none for the skipped call
 
 
 @pytest.mark.parametrize("fault", ["nobody", "hang up", "garbage", "endless noise"])

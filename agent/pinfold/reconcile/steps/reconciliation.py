@@ -150,8 +150,12 @@ class Reconciliation:
 
         If another pod's memory decrease is not applied yet, its previous memory still counts as allocated.
         """
+        return hold_back(self.state.grants, self.list_other_changing_pods(record))
+
+    def list_other_changing_pods(self, record: PodRecord) -> list[PodRecord]:
+        """Return the other pods that may still use their previous size."""
         changing = self.amounts.census(self.state.pods).changing
-        return hold_back(self.state.grants, (other for uid, other in changing.items() if uid != record.pod.uid))
+        return [other for uid, other in changing.items() if uid != record.pod.uid]
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
         """Store the node's allocations after a resize of this pod.

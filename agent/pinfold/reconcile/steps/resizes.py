@@ -178,8 +178,7 @@ def decide_in_place(run: Reconciliation, record: PodRecord, desired: Pod, free: 
     if result.reason != "OutOfmemory":
         return result
     in_use = partial(pod_with_resources_in_use, rule=run.managers.resize_rule)
-    changing = run.amounts.census(run.state.pods).changing
-    others = (other for uid, other in changing.items() if uid != record.pod.uid)
+    others = run.list_other_changing_pods(record)
     return replace(result, message=result.message + describe_resize_reservations("memory", others, in_use))
 
 

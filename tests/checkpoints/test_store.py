@@ -31,6 +31,7 @@ from pinfold.checkpoints.store import (
     needs_saving,
 )
 from pinfold.model.state import State
+from tests.harness.faults import in_child
 from tests.harness.states import small_state
 
 NOW = datetime(2025, 6, 1, 12, 0, 0, tzinfo=UTC)
@@ -116,19 +117,6 @@ def save_error(store: StateStore, state: State) -> StateWriteError | None:
     except StateWriteError as error:
         return error
     return None
-
-
-@contextmanager
-def in_child() -> Iterator[bool]:
-    """Fork, and yield True in the child. The parent waits until the child exits or is killed."""
-    pid = os.fork()
-    if pid == 0:
-        try:
-            yield True
-        finally:
-            os._exit(0)
-    yield False
-    os.waitpid(pid, 0)
 
 
 def operations_of_a_save(directory: Path, kind: type[Faulty]) -> int:

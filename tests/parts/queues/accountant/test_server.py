@@ -9,17 +9,20 @@ import re
 import signal
 import socket
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 import yaml
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from pinfold.config.load import ConfigError
 from pinfold.config.schema import QueuesSection
 from pinfold.model.pod import Pod
 from pinfold.parts.queues.accountant.client import QueueClient, ServerAddress
+from pinfold.parts.queues.accountant.grpc import QueueGRPCServer
 from pinfold.parts.queues.accountant.server import QueueServer, configured_total_capacity
 from pinfold.parts.queues.accounting.node_report import encode_report
 from pinfold.parts.queues.formats.queue_objects import decode_objects
@@ -118,6 +121,31 @@ def test_two_replicas_without_ledger_return_same_results(tmp_path: Path) -> None
                 answers.append(re.sub(r'"time":"[^"]*",', "", client.get("/v1/queues")))
     assert answers[0] == answers[1]
     assert '"cpu":4300' in answers[0]
+
+
+def test_accountant_is_ready_only_when_its_last_server_listens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_objects(tmp_path / "objects.yaml", CLUSTER)
+    port, grpc_socket = reserve_port(), tmp_path / "grpc.sock"
+    section = QueuesSection(
+        objects=[str(tmp_path / "objects.yaml")], api={"port": port}, grpc={"socket": str(grpc_socket)}
+    )
+    statuses, start = [], QueueGRPCServer.start
+
+    def probe() -> None:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+            connection.request("GET", "/readyz")
+            statuses.append(connection.getresponse().status)
+
+    def start_after_a_probe(server: QueueGRPCServer) -> None:
+        probe()
+        start(server)
+
+    monkeypatch.setattr(QueueGRPCServer, "start", start_after_a_probe)
+    with ServingLoop() as loop, QueueServer(section, loop), grpc.insecure_channel(f"unix:{grpc_socket}") as channel:
+        probe()
+        health = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=30)
+    assert statuses == [503, 200]
+    assert health.status == health_pb2.HealthCheckResponse.SERVING
 
 
 def test_rejects_second_accountant_on_same_ledger(tmp_path: Path) -> None:

@@ -225,7 +225,10 @@ class QueueServer:
             self._stack.callback(reviews.close)
             self.health_checks.register_probe("access-reviews", lambda: HealthCheckResult(True, reviews.problem))
         forward = self._start_replica(poller)
+        self.health_checks.set("sockets", HealthCheckResult(False, "the servers are starting"))
         self._start_servers(forward)
+        self.health_checks.set("sockets", HealthCheckResult(True))
+        self._update_grpc_health()
         self._due = threading.Event() if self._cluster is None else self._cluster.pod_events
         self._worker = Worker("queues", lambda: self._run_poll_loop(poller), self._due.set)
         self._worker.start()
@@ -342,7 +345,6 @@ class QueueServer:
         authorizer = None if self._section.auth is None else self._authorizer
         self.grpc = QueueGRPCServer(self._loop, queries, access, config.address, config.port, tls, authorizer, forward)
         self._start_server(self.grpc, "queues.grpc.port")
-        self._update_grpc_health()
 
     def _start_server(self, server: HTTPServer | QueueGRPCServer, port_key: str = "") -> None:
         self._supervisor.start(server, port_key if self._waits_for_ports else "")

@@ -103,8 +103,9 @@ def test_slow_kubelet_times_out_and_is_retried() -> None:
     has_recovered = threading.Event()
 
     def slow(to: Answer) -> None:
+        name = "a" if has_recovered.is_set() else "late"
         has_recovered.wait(TIMEOUT_SECONDS)
-        pod_list_response(pod("a"))(to)
+        pod_list_response(pod(name))(to)
 
     with running_source(slow, timeout_seconds=0.5) as (source, _):
         wait_until(lambda: "timed out after 0.5 s" in source.view().fault)

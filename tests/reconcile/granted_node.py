@@ -28,10 +28,15 @@ class Node:
         self.managers = node(topology or regular(8, numa=2), topology_policy=policy, memory_gib=8, **config)
         self.state, self.pods, self.gpus, self.now = State(EPOCH, grants=fresh(self.managers)), {}, {}, 0.0
         self._events, self.events = PodEvents(self.state), []
+        self.instances = {}
 
     def put(self, name, cpus, memory="1Gi", *others, resources=None, resize=Resize()):  # noqa: B008
         pod = named(name, *others, guaranteed(cpus, memory), resources=resources)
         self.pods[name] = DesiredPod(pod, "kubelet", running="app", resize=resize)
+        self.reconcile()
+
+    def start(self, name, instance="1", container="app"):
+        self.instances = {**self.instances, (name, container): (instance,)}
         self.reconcile()
 
     def delete(self, name):
@@ -42,7 +47,9 @@ class Node:
         self.now += 1
         devices = NodeDevices({name: {"app": {GPU: masks}} for name, masks in self.gpus.items()}, {})
         devices = replace(devices, allocatable={GPU: (1, 2)} if self.gpus else {})
-        seen = Observation(list(self.pods.values()), now_seconds=self.now, devices=devices, **seen)
+        seen = Observation(
+            list(self.pods.values()), now_seconds=self.now, devices=devices, instances=self.instances, **seen
+        )
         self.state = decide(self.managers, capacity("cpu=64"), self.state, seen, {}, retry=True).state
         self.events += [(each.reason, each.warning) for each in self._events.update(self.state)]
 

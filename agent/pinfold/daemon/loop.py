@@ -101,6 +101,7 @@ class Daemon:
             inputs.unix_clock,
             calls,
             get_runtime_containers=lambda: inputs.gate.reported.instances if inputs.gate is not None else {},
+            is_runtime_connected=lambda: inputs.gate is not None and inputs.gate.is_connected,
             features=self._features,
         )
         if inputs.gate is not None and enforcement.kubelet is not None:

@@ -283,6 +283,14 @@ class FirstGrant:
 
 
 @dataclass(frozen=True, slots=True)
+class ContainerStart:
+    """The cpuset with which a running container has started. Programs remember it, and request it again in new threads."""
+
+    cpus: CPUSet
+    instance: str  # the runtime's container ID; for `pinfold exec` and `pinfold pin`, the ID of the first process
+
+
+@dataclass(frozen=True, slots=True)
 class PodRecord:
     """The state that the agent persists for one admitted pod. The functions named here are in `pinfold.reconcile`."""
 
@@ -305,6 +313,7 @@ class PodRecord:
     # It was deleted by force and still runs, but another pod has needed its allocation or its name. It then has no allocation,
     # is TERMINATING, and has a name that no API server knows. Only `decide` sets this, and nothing clears it.
     is_force_deleted: bool = False
+    starts: Mapping[str, ContainerStart] = field(default_factory=dict)  # of the running containers (`record_starts`)
 
     @property
     def degraded_reason(self) -> str:

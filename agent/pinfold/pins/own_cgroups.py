@@ -106,6 +106,15 @@ class OwnCgroups:
         except CgroupNameError:
             return ()  # a UID from a manifest that is not a valid cgroup name
 
+    def list_pids(self, key: ContainerCgroup) -> tuple[int, ...]:
+        """Return the processes of a container of `pinfold exec` or `pinfold pin`, in ascending order. Raises CgroupError."""
+        if self.slices is not None and is_host_workload(key.pod):
+            return self.slices.list_pids(self.slices.slice_path(key.pod))
+        try:
+            return () if self.exec_cgroups is None else self.exec_cgroups.list_pids(key)
+        except CgroupNameError:
+            return ()
+
     def ensure_parent_cgroup(self) -> None:
         """Create pinfold's parent cgroup, or extend it to the machine's current CPUs. Raises CgroupError."""
         if self.exec_cgroups is not None:

@@ -38,6 +38,7 @@ from pinfold.reconcile.observation import (
 )
 from pinfold.reconcile.pin_changes import with_pins
 from pinfold.reconcile.steps import admissions, known_pods, lost_allocations, reconciliation, resizes
+from pinfold.reconcile.steps.container_starts import record_starts
 from pinfold.reconcile.steps.reconciliation import Handlers, Reconciliation
 from pinfold.reconcile.wanted_pods import with_uids
 
@@ -96,6 +97,7 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
     if scope is None or not scope.is_valid_for_inputs(run.managers, before, run.seen.wanted):
         scope = ReconciliationScope.for_all_pods(run.managers, before, run.seen.wanted)
     run.uids = scope.uids
+    record_starts(run)
 
     known = with_uids(before, scope.wanted)  # new pods do not need a UID yet
     known_pods.follow_known(run, known)
@@ -115,6 +117,8 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
         grants = run.state.grants
         admissions.retry_after_allocations(run)
 
+    if run.state.pods.keys() != before.pods.keys():
+        record_starts(run)  # a new pod may already run
     reconciliation.update_marks(run)
     after = before if run.state == before else replace(run.state, generation=before.generation + 1)
     return Plan(after, run.refused, tuple(run.decisions))

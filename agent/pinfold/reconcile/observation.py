@@ -154,6 +154,8 @@ class Observation:
     # containers with running tasks; required only for pods that are deleted or replaced, have lost their CPUs,
     # or are standalone and hold more than their peak request
     alive: frozenset[ContainerKey] = frozenset()
+    # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
+    instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
     fresh_uids: Sequence[str] = ()  # random UIDs, one for each pod that has none
     now_seconds: float = 0.0  # Unix time
     hugepages: FreeHugepages | None = None  # the hugepages that are actually free; None if not read

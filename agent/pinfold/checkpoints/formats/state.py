@@ -1,7 +1,7 @@
 """Encodes and decodes the state file `pinfold_state`: two lines of JSON, a header and a payload.
 
-    {"schema":4,"bytes":<length of the payload>,"sha256":"<of the payload, as stored>"}
-    {"schema":4,"epoch":...,"generation":...,...}
+    {"schema":5,"bytes":<length of the payload>,"sha256":"<of the payload, as stored>"}
+    {"schema":5,"epoch":...,"generation":...,...}
 
 The header format is the same in every schema, so any version can distinguish a torn write from a newer file. The
 schema number is in both lines, so a corrupted digit in the header is detected as damage. Any change to the
@@ -29,6 +29,7 @@ from pinfold.model.pod import Pod
 from pinfold.model.state import (
     Affinity,
     Blocks,
+    ContainerStart,
     CPUState,
     Epoch,
     FirstGrant,
@@ -55,7 +56,7 @@ from pinfold.support.parsing.json_text import JSONText, compact, encode_member, 
 E = TypeVar("E", PodPhase, ResizeState, Obligation)
 T = TypeVar("T")
 
-SCHEMA = 4
+SCHEMA = 5
 MAX_BYTES = 64 << 20  # 1,000 pods with every field set need less than 8 MiB
 _HEADER = re.compile(rb'\{"schema":([1-9]\d{0,8}),"bytes":(\d{1,9}),"sha256":"([0-9a-f]{64})"\}(?:\n|\Z)', re.ASCII)
 
@@ -261,6 +262,7 @@ _MIGRATIONS: Mapping[int, Callable[[object], None]] = {
     1: _migrate_to_schema_2,
     2: _migrate_to_schema_3,
     3: _migrate_to_schema_4,
+    4: lambda payload: None,  # `starts` is optional, and the next reconciliation records the present CPUs
 }
 
 
@@ -335,9 +337,9 @@ def _decode_policy(policy: Field, *, strict: bool) -> PolicyInForce:
 
 
 _RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) | {"uid"}
-_FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
+_FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM, _START = (
     frozenset(field.name for field in dataclass_fields(kind))
-    for kind in (FirstGrant, Resize, Shortfall, Affinity, PodProblem)
+    for kind in (FirstGrant, Resize, Shortfall, Affinity, PodProblem, ContainerStart)
 )
 
 
@@ -367,6 +369,8 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         encoded["resize"] = _encode_resize(resize)
     if record.affinities:
         encoded["affinities"] = {name: _encode_affinity(hint) for name, hint in record.affinities.items()}
+    if record.starts:
+        encoded["starts"] = {name: _encode_start(start) for name, start in record.starts.items()}
     for name, mark in (("unplaced", record.unplaced), ("degraded", record.degraded)):
         if mark is not None:
             encoded[name] = {"reason": mark.reason, "message": mark.message}
@@ -396,6 +400,10 @@ def _encode_affinity(hint: Affinity) -> dict[str, Any]:
     return {"nodes": None if hint.nodes is None else format_list(hint.nodes), "preferred": hint.preferred}
 
 
+def _encode_start(start: ContainerStart) -> dict[str, Any]:
+    return {"cpus": str(start.cpus), "instance": start.instance}
+
+
 def decode_record(fields: Field, *, strict: bool) -> PodRecord:
     """Decode a pod record from the state file. This is the inverse of `encode_record`.
 
@@ -419,6 +427,7 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
         affinities={name: _decode_affinity(each) for name, each in fields.get("affinities").entries()},
         unplaced=_decode_optional_field(fields, "unplaced", _decode_pod_problem),
         degraded=_decode_optional_field(fields, "degraded", _decode_pod_problem),
+        starts={name: _decode_start(each) for name, each in fields.get("starts").entries()},
     )
 
 
@@ -478,6 +487,11 @@ def _decode_affinity(affinity: Field) -> Affinity:
         raise affinity.get("nodes").error("is missing")
     nodes = affinity.get("nodes")  # null means any node
     return Affinity(nodes.decoded(decode_nodes) if nodes.present else None, bool(affinity["preferred"].boolean()))
+
+
+def _decode_start(start: Field) -> ContainerStart:
+    start.only(_START)
+    return ContainerStart(start["cpus"].decoded(decode_set), start["instance"].text())
 
 
 def _decode_pod_problem(problem: Field) -> PodProblem:

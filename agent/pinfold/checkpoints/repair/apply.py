@@ -187,6 +187,8 @@ def record_reboot(managers: Managers, state: State, change: Change) -> State:
         for difference in find_differences(managers, state.grants, suspect, losses.get(uid, ())):
             if difference.reason in causes or (difference.reason is Reason.MISALIGNED and blames_layout):
                 pods[uid] = suspect
+        if record.starts:  # a process of this boot may have the same ID
+            pods[uid] = replace(pods[uid], starts={})
     return replace(state, pods=pods)
 
 

@@ -6,6 +6,7 @@ import logging
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -14,6 +15,7 @@ from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.features import Features
 from pinfold.daemon.observe.devices import DeviceWatch
+from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.kubepods import Instances
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.derived import find_changed_slices
@@ -267,6 +269,7 @@ class InputCollector:
 
     calls: applies a timeout to reading the manifests, whose disk may hang.
     get_runtime_containers: returns the containers that the runtime has reported.
+    is_runtime_connected: returns whether those are current.
     """
 
     def __init__(
@@ -280,6 +283,7 @@ class InputCollector:
         calls: BoundedCalls,
         *,
         get_runtime_containers: Callable[[], Instances] = lambda: {},  # noqa: PIE807
+        is_runtime_connected: Callable[[], bool] = lambda: False,
         features: Features | None = None,
     ) -> None:
         self._state_manager = state_manager
@@ -292,6 +296,7 @@ class InputCollector:
         self._unix_clock = unix_clock
         self._calls = calls
         self._get_runtime_containers = get_runtime_containers
+        self._is_runtime_connected = is_runtime_connected
         self._features = features or Features()
         self.handlers: Handlers = ()  # those with which to decide on the last observation
         self.has_waiting_pods = False  # whether a pod, an edit or a resize was not accepted in the last iteration
@@ -405,6 +410,7 @@ class InputCollector:
             wanted=wanted,
             scope=scope,
             alive=self._find_running_containers(listed, in_scope, scope.wanted),
+            instances=self._list_instances(listed, state),
             fresh_uids=[str(uuid.uuid4()) for desired in scope.wanted if not desired.pod.uid],
             hugepages=self._read_free_hugepages(in_scope, scope.wanted),
             deleted=self._list_deleted_pods(listed, state),
@@ -508,6 +514,23 @@ class InputCollector:
             if uid in merged_pods.running:
                 alive.add((uid, ""))
         return frozenset(alive)
+
+    def _list_instances(self, listed: MergedPods, state: State) -> Mapping[tuple[str, str], Sequence[str]]:
+        """Return `Observation.instances`. A pod's status lags behind the runtime, even after a reboot."""
+        instances: dict[tuple[str, str], Sequence[str]] = {}
+        for key in listed.instances.values():
+            instances[key.pod, key.container] = ()
+        is_connected = self._is_runtime_connected()
+        for key in self._get_runtime_containers().values() if is_connected else self._enforcement.running_containers:
+            instances[key.pod, key.container] = (key.instance,)
+        for uid, record in state.pods.items():
+            if admitted_by_kubelet(record.source) or (record.phase is PodPhase.ADMITTED and not is_host_workload(uid)):
+                continue
+            for container in record.pod.containers:
+                with suppress(CgroupError):  # a pass over the cgroups reports it
+                    pids = self._enforcement.own.list_pids(ContainerCgroup(uid, container.name))
+                    instances[uid, container.name] = list(map(str, pids))
+        return instances
 
     def _read_free_hugepages(self, state: State, wanted: Sequence[DesiredPod]) -> FreeHugepages | None:
         """Read the free hugepages, if a pod that has not started waits for an allocation of them."""

@@ -117,7 +117,7 @@ class WorkloadSlices:
 
     def is_running(self, uid: str) -> bool:
         """Return whether the pod has a slice with processes. Raises CgroupError."""
-        return is_host_workload(uid) and bool(self._list_pids(self.slice_path(uid)))
+        return is_host_workload(uid) and bool(self.list_pids(self.slice_path(uid)))
 
     def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
         """Start the missing systemd slices of these pods with their desired settings, and return any errors by cgroup.
@@ -273,7 +273,7 @@ class WorkloadSlices:
         return describe_unit_remedy(self._bus, unit, limits, is_template=is_instance)
 
     def _remove_if_unused(self, group: PurePosixPath) -> None:
-        if self._bus is None or self._list_pids(group):
+        if self._bus is None or self.list_pids(group):
             return
         is_active = self._bus.get_unit_property(group.name, "Unit", "ActiveState") == "active"
         if is_active and self._bus.get_unit_property(group.name, "Unit", "RequiredBy"):
@@ -285,7 +285,7 @@ class WorkloadSlices:
             self._hierarchy.remove(group)
 
     def _locate_tasks(self, group: PurePosixPath, service: str) -> ContainerTaskLocation | None:
-        members = [name for name in self._list_child_cgroups(group) if self._list_pids(group / name)]
+        members = [name for name in self._list_child_cgroups(group) if self.list_pids(group / name)]
         for unit in self._list_running_instances(service) if is_template(service) else filter(None, [service]):
             # systemd prefixes "_" to a unit name that could collide with a cgroup file name
             if not {unit, f"_{unit}"}.intersection(members) and (
@@ -306,7 +306,7 @@ class WorkloadSlices:
             # With `podman run --cgroups=split`, the unrestricted monitor would hide the container's restrictions.
             payloads = (each for each in self._list_child_cgroups(group / name) if each.startswith(_PODMAN_PAYLOAD))
             for member in (group / name, *(group / name / each for each in payloads)):
-                affinity = _read_combined_affinity(self._list_pids(member), own.effective)
+                affinity = _read_combined_affinity(self.list_pids(member), own.effective)
                 if problem := describe_unit_restrictions(name, own, self._read_settings(member), affinity):
                     return ContainerTaskLocation(TaskLocation.OWN, problem=problem)
         return ContainerTaskLocation(TaskLocation.OWN)
@@ -323,7 +323,7 @@ class WorkloadSlices:
         path = self._bus.get_unit_property(service, "Service", "ControlGroup").lstrip("/")
         if not path:
             return None
-        has_tasks, is_inside = bool(self._list_pids(PurePosixPath(path))), PurePosixPath(path).parent == group
+        has_tasks, is_inside = bool(self.list_pids(PurePosixPath(path))), PurePosixPath(path).parent == group
         if has_tasks and is_inside:
             return ContainerTaskLocation(TaskLocation.OWN)  # the service has just started
         if not has_tasks and not self._bus.get_unit_property(service, "Service", "MainPID"):
@@ -345,7 +345,7 @@ class WorkloadSlices:
             return self._hierarchy.observe(group)
         return None
 
-    def _list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
+    def list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         with suppress(CgroupGoneError):
             return self._hierarchy.list_pids(group)
         return ()

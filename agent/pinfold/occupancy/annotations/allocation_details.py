@@ -104,6 +104,7 @@ def _without_identity(record: PodRecord) -> PodRecord:
         record,
         pod=reduce(record.pod),
         fingerprint="",
+        starts={},
         obligations=frozenset(),  # the reader infers them from the mark and the allocation
         resize=replace(resize, desired=desired, actual=actual, message="", error="", shortfall=()),
         unplaced=record.unplaced and replace(record.unplaced, message=""),

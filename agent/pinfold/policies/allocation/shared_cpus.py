@@ -18,6 +18,7 @@ from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import CPUState
 from pinfold.policies.eligibility import has_slice
 from pinfold.policies.managers import Managers
+from pinfold.policies.pods.cpu_preferences import usable_threads
 from pinfold.policies.pods.partitions import Partitions, is_partitioned
 
 
@@ -33,6 +34,17 @@ class SpecialCPUs:
     def of(cls, managers: Managers) -> Self:
         reserved = managers.config.reserved_cpus if managers.cpu is None else managers.cpu.reserved
         return cls(reserved, managers.machine.isolated, managers.config.partitions)
+
+
+def find_container_cpus(managers: Managers, cpu_state: CPUState, pod: Pod, name: str) -> CPUSet:
+    """Return the online CPUs on which the allocations let a container run."""
+    topology = managers.machine.topology
+    cpus = cpu_state.entries.get(pod.uid, {}).get(name)
+    if cpus:
+        cpus = usable_threads(topology, pod, name, cpus)
+    else:
+        cpus = find_shared_cpus(cpu_state, pod.uid, name, pod, SpecialCPUs.of(managers))
+    return cpus & topology.all or cpu_state.default or topology.all
 
 
 def find_shared_cpus(cpu_state: CPUState, uid: str, name: str, pod: Pod | None, special: SpecialCPUs) -> CPUSet:

@@ -115,6 +115,9 @@ class Redaction:
                 error=self.text(resize.error),
             ),
             affinities=self._redact_container_keys(record.affinities),
+            starts=self._redact_container_keys(
+                {name: replace(each, instance="") for name, each in record.starts.items()}
+            ),
             unplaced=record.unplaced and replace(record.unplaced, message=self.text(record.unplaced.message)),
             degraded=record.degraded and replace(record.degraded, message=self.text(record.degraded.message)),
         )

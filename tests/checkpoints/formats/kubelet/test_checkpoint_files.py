@@ -94,7 +94,9 @@ def test_only_uncorrupted_sample_state_files_can_be_loaded() -> None:
     state = pinfold_state.decode(newest)
     assert pinfold_state.encode(state) == newest
     first = pinfold_state.decode((FOLDER / "pinfold_state" / "1" / "pinfold_state").read_bytes())
-    assert first == replace(state, pods={uid: replace(each, fingerprint="") for uid, each in state.pods.items()})
+    assert any(each.starts for each in state.pods.values())
+    pods = {uid: replace(each, fingerprint="", starts={}) for uid, each in state.pods.items()}
+    assert first == replace(state, pods=pods)
     for twin in FOLDER.glob("pinfold_state/*/*.damaged"):
         with pytest.raises(pinfold_state.DamagedStateError):
             pinfold_state.decode(twin.read_bytes())

@@ -57,7 +57,6 @@ class LoopOutputs:
     announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
-    restarts_all: bool = False  # `enforcement.restartUnpinned: true`
     # completes `pinfold release` in the client's thread, because it waits for the runtime; returns warnings
     after_release: Callable[[State], Sequence[str]] = lambda state: ()
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any

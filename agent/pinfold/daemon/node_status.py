@@ -57,7 +57,6 @@ class NodeStatus:
             outputs.announce,
             enforcement.threads,
             outputs.restart,
-            restarts_all=outputs.restarts_all,
         )
         self._verifier = ContainerVerifier(enforcement)
         self._recovery_problem: Problem | None = None

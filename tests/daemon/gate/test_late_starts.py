@@ -42,7 +42,7 @@ def connect(node, uid="db", instance=ID, state=RUNNING):
 
 
 def restarting_all(stopped):
-    return {"restart": stopped.append, "restarts_all": True}
+    return {"restart": stopped.append}
 
 
 def pods_started_unpinned(node):

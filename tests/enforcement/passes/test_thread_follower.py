@@ -5,19 +5,16 @@ from __future__ import annotations
 import errno
 import random
 from contextlib import ExitStack, contextmanager
-from types import SimpleNamespace
 
 import pytest
 
-from pinfold.config.schema import Config
 from pinfold.enforcement.passes.thread_follower import ThreadFollower
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
 from pinfold.proto import nri_v1alpha1_pb2 as nri
-from pinfold.startup.run import _find_restart_endpoint
 from tests.daemon.enforce.scripted_threads import ScriptedThreads
 from tests.harness.start_gate import ID, gated, request
-from tests.harness.state_managers import T8, reconcile, rules, started
+from tests.harness.state_managers import T8, rules
 from tests.policies.nodes import managers, pod
 
 KEY = ContainerCgroup("db", "app", ID)
@@ -32,7 +29,7 @@ class Program:
     def __init__(self, folder, linux=(7, 3), cpu="4"):
         self.folder, self.linux, self.cpu = folder, linux, cpu
         self.threads = None
-        self.events, self.stopped, self.neighbors = [], [], []
+        self.events, self.neighbors = [], []
         self._stack = ExitStack()
 
     def start_agent(self, under=None, *, finds=None):
@@ -55,7 +52,7 @@ class Program:
             node.kubelet.fields["db"] = {"running_containers": (KEY,), "restartable": ("app",)}
             node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
 
-        outputs = {"announce": self.events.append, "restart": self.stopped.append}
+        outputs = {"announce": self.events.append}
         self.node = self._stack.enter_context(
             gated(self.folder, under, connect=False, prepare=prepare, outputs=outputs)
         )
@@ -148,7 +145,7 @@ def test_owner_is_told_once_when_a_bound_thread_loses_its_cpu(tmp_path, linux):
             "it can bind its threads again; to restart it in each resize, set resizePolicy: RestartContainer for cpu"
         )
         assert [db.affinity(bound[cpu]) for cpu in lost] == [db.cpuset] * 2
-        assert (db.status()["enforcement"], db.stopped) == ("applied", [])
+        assert db.status()["enforcement"] == "applied"
 
 
 def test_all_threads_are_released_when_a_container_leaves_the_shared_pool(tmp_path):
@@ -293,17 +290,17 @@ def test_threads_of_another_pid_namespace_are_not_taken_for_the_agent(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("boot", "requests", "restarts"),
+    ("boot", "requests"),
     [
-        pytest.param("next-boot", ["0-7", "7"], 1, id="bound to another CPU"),
-        pytest.param("next-boot", ["0-7"], 0, id="requested what it found"),
-        pytest.param("next-boot", ["0-7", "1", "2"], 0, id="bound to its own CPUs"),
-        pytest.param("next-boot", ["1-7"], 0, id="bound to more than its own CPUs"),
-        pytest.param("next-boot", ["6"], 0, id="inherited the affinity of systemd"),
-        pytest.param("this-boot", ["0-7", "7"], 0, id="no reboot"),
+        pytest.param("next-boot", ["0-7", "7"], id="bound to another CPU"),
+        pytest.param("next-boot", ["0-7"], id="requested what it found"),
+        pytest.param("next-boot", ["0-7", "1", "2"], id="bound to its own CPUs"),
+        pytest.param("next-boot", ["1-7"], id="bound to more than its own CPUs"),
+        pytest.param("next-boot", ["6"], id="inherited the affinity of systemd"),
+        pytest.param("this-boot", ["0-7", "7"], id="no reboot"),
     ],
 )
-def test_late_start_is_restarted_only_after_a_reboot_and_if_it_is_bound_elsewhere(tmp_path, boot, requests, restarts):
+def test_threads_of_a_late_start_follow_unless_they_are_bound_to_its_own_cpus(tmp_path, boot, requests):
     with running(tmp_path, cpu="2") as db:
         assert db.cpuset == cpus("1-2")
         db.threads.of_pid_1 = cpus("6")
@@ -311,7 +308,6 @@ def test_late_start_is_restarted_only_after_a_reboot_and_if_it_is_bound_elsewher
         db.resize("4")
         expected = [cpus(text) if cpus(text) <= cpus("1-2") else db.cpuset for text in requests]
         assert [db.affinity(thread) for thread in db.found] == expected
-        assert (db.stopped, len(db.messages("RestartingUnpinned"))) == ([KEY] * restarts, restarts)
 
 
 @KERNELS
@@ -322,41 +318,9 @@ def test_bound_thread_stays_if_a_new_agent_finds_that_the_cpuset_was_reset(tmp_p
         assert ([db.affinity(thread) for thread in db.found], db.messages()) == ([cpus("1-2"), cpus("2")], [])
 
 
-def test_container_that_ran_before_the_first_agent_is_not_restarted(tmp_path):
+def test_owner_learns_that_a_late_start_has_lost_a_bound_cpu(tmp_path):
     with running(tmp_path, cpu="2", finds=["0-7", "7"]) as db:
-        assert (len(db.messages()), len(db.messages("StartedUnpinned")), db.stopped) == (1, 1, [])
-
-
-def test_late_start_that_loses_a_bound_cpu_in_a_later_resize_is_not_restarted(tmp_path):
-    with running(tmp_path) as db:
-        db.start_agent(rules(boot_id="next-boot"), finds=["0-7"])
-        for cpu in db.cpuset:
-            db.start_thread(CPUSet.of([cpu]))
-        db.resize("2")
-        assert (len(db.messages()), db.stopped) == (1, [])
-
-
-def test_container_that_starts_unpinned_after_the_agent_has_connected_is_not_restarted(tmp_path):
-    with running(tmp_path, cpu="2") as db:
-        db.start_agent(rules(boot_id="next-boot"))
-        late = ContainerCgroup("late", "app", "d" * 64)
-        db.threads.start(db.node.create_cgroup("late", instance=late.instance), cpus("0"))
-        db.node.kubelet.instances = {**db.node.kubelet.instances, late.instance: ContainerCgroup("late", "app")}
-        db.node.list_pod(pod("late", cpu="2"), running_containers=(late,), restartable=("app",))
-        assert (len(db.messages()), db.stopped) == (1, [])
-
-
-@pytest.mark.parametrize(
-    ("setting", "boot", "endpoint"),
-    [(None, "next-boot", "/kubelets.sock"), (None, "this-boot", ""), (False, "next-boot", "")],
-)
-def test_default_restart_needs_no_setting_and_can_be_turned_off(tmp_path, setting, boot, endpoint):
-    config = Config.model_validate({"enforcement": {"restartUnpinned": setting}})
-    with started(tmp_path) as manager:
-        reconcile(manager, pod("db"))
-    with started(tmp_path, rules(boot_id=boot)) as manager:
-        kubelet = SimpleNamespace(runtime_endpoint="/kubelets.sock")
-        assert _find_restart_endpoint(config, kubelet, manager) == endpoint
+        assert (len(db.messages()), len(db.messages("StartedUnpinned"))) == (1, 1)
 
 
 # --- generated histories ---

@@ -1,4 +1,4 @@
-"""Reports the containers whose programs have seen other CPUs than they have now, and restarts some of them.
+"""Reports the containers whose programs have seen other CPUs than they have now, and restarts them if so configured.
 
 Such a container has started before its cpuset was applied, or has lost CPUs to which its threads were bound.
 
@@ -6,8 +6,8 @@ Until it is pinned, a container of a Guaranteed pod can run on the exclusive CPU
 pods can do so only after a reboot. The mark of an init container stays until its pod is recreated, because later containers
 may use its results. Any other container that exits before the agent sees it running is not reported.
 
-A restart needs a connection to NRI. Containers, including sidecars, are stopped one at a time, with their stop signal and
-the pod's grace period. By default, none is restarted when pinfold is first installed.
+A restart needs `enforcement.restartUnpinned` and a connection to NRI. Containers, including sidecars, are stopped one at a time,
+with their stop signal and the pod's grace period.
 """
 
 from __future__ import annotations
@@ -65,7 +65,6 @@ class UnpinnedStartTracker:
 
     find_pod: looks up a pod in the pod sources by UID.
     restart: stops a container without blocking; None if restarts are disabled.
-    restarts_all: whether to restart every container that started unpinned, and not only those that are certainly broken.
     """
 
     def __init__(
@@ -78,8 +77,6 @@ class UnpinnedStartTracker:
         emit_event: Callable[[PodEvent], None],
         threads: ThreadFollower,
         restart: Callable[[ContainerCgroup], None] | None = None,
-        *,
-        restarts_all: bool = False,
     ) -> None:
         self._state_manager = state_manager
         self._gate = gate
@@ -89,13 +86,12 @@ class UnpinnedStartTracker:
         self._emit_event = emit_event
         self._threads = threads
         self._restart = restart
-        self._restarts_all = restarts_all
         self._state = state_manager.state  # this and the next: at the last update
         self._running: Collection[ContainerCgroup] = ()
         self._resized: set[ContainerCgroup] = set()  # see `find_resized_while_running`
         self._examined: Collection[ContainerCgroup] = ()  # see `_find_unpinned_init_containers`
-        self._has_rebooted = state_manager.rules.has_rebooted_since(self._state)  # false without an earlier state
-        self._initialized = frozenset() if self._has_rebooted else find_initialized_pods(self._state)
+        has_rebooted = state_manager.rules.has_rebooted_since(self._state)  # false without an earlier state
+        self._initialized = frozenset() if has_rebooted else find_initialized_pods(self._state)
         self._is_history_lost = bool(state_manager.recovery.unsaved)
         self._file = LateStartsFile(state_manager.directory, state_manager.file_ops, state_manager.rules.boot_id)
         try:
@@ -234,13 +230,8 @@ class UnpinnedStartTracker:
         """Return whether the container can be restarted in order to pin it.
 
         The NRI plugin must be connected, and the kubelet must be expected to restart the container after it is stopped.
-        By default, the container must also have started between a reboot and the agent, and have bound threads to other CPUs.
         """
         if self._restart is None or self._gate is None or not self._gate.is_connected:
-            return False
-        started_before_agent = self._has_rebooted and key.instance in (self._gate.reported.first_listed or ())
-        is_broken = started_before_agent and key in self._threads.misbound
-        if not (is_broken or self._restarts_all):
             return False
         is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
         return is_pinned and self._late.can_restart_container(key, self._find_pod(key.pod))

@@ -27,8 +27,6 @@ class RuntimeContainers:
 
     instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)
     """The containers whose cgroups the reconcile loop enforces. A new one is added after the gate has written it."""
-    first_listed: frozenset[str] | None = None
-    """IDs of the containers that existed when this agent first connected; None until then."""
     sandboxes: frozenset[str] = frozenset()
     """IDs of the pods' pause containers."""
     starting: frozenset[str] = frozenset()
@@ -60,7 +58,6 @@ class RuntimeContainers:
         return replace(
             self,
             instances=instances,
-            first_listed=frozenset(instances) if self.first_listed is None else self.first_listed,
             sandboxes=frozenset(container.sandbox_id for container in containers),
             starting=frozenset(starting),
             held=self.held - {container.pod_uid for container in containers},

@@ -38,7 +38,6 @@ class ThreadFollower:
     def __init__(self, hierarchy: Hierarchy | None, scheduler: Scheduler) -> None:
         # The containers whose threads have not followed yet, with their earlier exclusive CPUs. `late_starts` saves them.
         self.behind: dict[ContainerCgroup, CPUSet] = {}
-        self.misbound: set[ContainerCgroup] = set()  # they had threads on other CPUs when the agent first saw them
         self._hierarchy = hierarchy
         self._scheduler = scheduler
         self._placements: dict[ContainerCgroup, _Placement] = {}  # as of each container's last pass
@@ -105,8 +104,6 @@ class ThreadFollower:
         inherited = move.read_inherited_affinity()
         if is_new_change and (lost := find_lost_bindings(change, move.counts, reserved, inherited)):
             self._lost[key] = lost
-            if last is None:
-                self.misbound.add(key)
         return move
 
     def correct_verdicts(
@@ -127,6 +124,5 @@ class ThreadFollower:
     def forget_ended(self, running: Collection[ContainerCgroup], pods: Collection[str]) -> None:
         """Forget the other containers. One that is behind stays with its pod, because a new agent finds it only later."""
         self._placements = {key: each for key, each in self._placements.items() if key in running}
-        self.misbound.intersection_update(self._placements)
         self.behind = {key: cpus for key, cpus in self.behind.items() if key.pod in pods}
         self._reasons = {key: reason for key, reason in self._reasons.items() if key in self.behind}

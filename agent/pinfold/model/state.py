@@ -291,6 +291,18 @@ class ContainerStart:
 
 
 @dataclass(frozen=True, slots=True)
+class StartCPUs:
+    """For a decision on one pod: sets of CPUs, of each of which a running container should keep one."""
+
+    own: Mapping[str, CPUSet] = field(default_factory=dict)  # of the pod's containers, by name
+    shared: tuple[CPUSet, ...] = ()  # of other pods' containers in the shared pool, smallest set first
+    kept: CPUSet = field(default_factory=CPUSet)  # during one attempt: those of `own` that a decrease must not release
+
+    def __bool__(self) -> bool:
+        return bool(self.own or self.shared)
+
+
+@dataclass(frozen=True, slots=True)
 class PodRecord:
     """The state that the agent persists for one admitted pod. The functions named here are in `pinfold.reconcile`."""
 

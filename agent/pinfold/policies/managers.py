@@ -15,7 +15,7 @@ from typing import Literal
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet, node_mask
 from pinfold.model.problems import Problem, advise
-from pinfold.model.state import PolicyInForce
+from pinfold.model.state import PolicyInForce, StartCPUs
 from pinfold.model.versions import ResizeRule, is_version_at_least
 from pinfold.policies.cpumanager import static as cpu_static
 from pinfold.policies.cpumanager.options import CPUOptionError, StaticOptions
@@ -102,6 +102,7 @@ class Managers:
     memory: MemoryManager | None  # None with the policy `None`
     min_shared_cpus: int = 0
     config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
+    start_cpus: StartCPUs = field(default_factory=StartCPUs)  # set for one decision, by `with_start_cpus`
     ignored_hint: PlacementHint | None = None  # set only for a decision that has failed with that hint
     # Called before each attempt to admit a pod or a container, or to resize a pod. It may raise, to end a search.
     before_trial: Callable[[], None] = field(default=lambda: None, compare=False, repr=False)

@@ -9,7 +9,7 @@ from enum import StrEnum
 from pinfold.model.devices import NO_DEVICES, NodeDevices, PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.resource_claims import ClaimedDevice
-from pinfold.model.state import PodProblem, PodRecord, State
+from pinfold.model.state import PodProblem, PodRecord, StartCPUs, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.grants import ResizeReservation
@@ -67,6 +67,7 @@ class Decision:
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them
     cause: str = ""  # why a resize waits or has failed
+    start_cpus: StartCPUs = field(default_factory=StartCPUs)  # those that an admission took into account
 
 
 @dataclass(frozen=True, slots=True)

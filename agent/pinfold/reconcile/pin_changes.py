@@ -32,6 +32,7 @@ from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.resize.decide import ResizeResult, check_resize
 from pinfold.policies.resize.pinned import ResizeRejectionError, check_pin_resize
 from pinfold.policies.resize.state import answered, edited, same_sizes
+from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.granted_preferences import (
     follow_preferences,
@@ -190,6 +191,7 @@ def admit_again(
 
     admit: decides on the pod in a state that has no record of it.
     """
+    managers = with_start_cpus(managers, state, pod.uid)
     free = remove(managers, state.grants, pod.uid)
     others = replace(state, grants=free, pods=without_key(state.pods, pod.uid))
     if managers.cpu is not None and (cpus := _find_cpus_to_keep(state, pod)):

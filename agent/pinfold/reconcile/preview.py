@@ -16,6 +16,7 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import answered, edited
+from pinfold.policies.start_cpus import describe_new_displacements
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.devices.assigned import alignment_notes
 from pinfold.reconcile.granted_preferences import has_new_preferences
@@ -128,7 +129,7 @@ def preview_resize(
     resized = after.pods[uid]
     if resized.resize.desired is not None:
         return _preview_pending_resize(after, resized.resize)
-    notes = alignment_notes(plan.misaligned, record.pod)
+    notes = [*alignment_notes(plan.misaligned, record.pod), *describe_new_displacements(managers, state, after)]
     if (mark := resized.unplaced or resized.degraded) is not None:
         return ResizePreview(ResizeOutcome.DEGRADED, after, mark.reason, mark.message, notes=notes)
     return ResizePreview(ResizeOutcome.ACCEPTED, after, notes=notes)

@@ -44,6 +44,7 @@ from pinfold.policies.differences import Difference, Reason, find_differences, f
 from pinfold.policies.managers import Managers
 from pinfold.policies.marks import with_mark
 from pinfold.policies.memorymanager.tables import charged_blocks
+from pinfold.policies.start_cpus import describe_displacement, list_displaced
 
 _LOSS_REASONS = {
     RepairRule.CPUS_LOST: Reason.CPUS_OFFLINE,
@@ -158,7 +159,11 @@ def _with_outcome(managers: Managers, step: RepairStep, before: State, after: St
     text = f"{step.text}; after a repair, the pod has {outcome}"
     if uid in before.pods and before.pods[uid].degraded_reason == Reason.HARDWARE_GONE:
         text += "; without one, the agent replaces its allocation as soon as there is room"
-    return replace(step, text=text, applied_text=f"{step.text}; the pod now has {outcome}")
+    warnings = ""
+    for other, name in list_displaced(managers, after):
+        if other == uid or after.pods[other].starts[name].cpus & cpus & before.grants.cpu.default:
+            warnings += f"; {describe_displacement(after.pods[other], name)}"
+    return replace(step, text=text + warnings, applied_text=f"{step.text}; the pod now has {outcome}{warnings}")
 
 
 def record_reboot(managers: Managers, state: State, change: Change) -> State:

@@ -51,6 +51,7 @@ from pinfold.policies.resize.feasibility import assume_devices
 from pinfold.policies.resize.granted import resize_granted
 from pinfold.policies.resize.pinned import alone
 from pinfold.policies.resize_reservations import effective_reservations
+from pinfold.policies.start_cpus import with_start_cpus
 
 Losses = Mapping[str, Sequence[Difference]]  # by pod UID
 # pod UID -> the devices beside which to try the pod in turn. Other pods' devices are assumed to be where they were aligned.
@@ -207,7 +208,7 @@ def _complete(managers: Managers, state: State, uid: str, devices: DeviceChoices
     if not holds(state.grants, uid) or not any(each.reason in SIZE_REASONS for each in differences):
         return state
     free = hold_back(state.grants, without_keys(state.pods, [uid]).values())
-    resized = resize_granted(managers, free, record, _list_devices(record, devices)[0])[0]
+    resized = resize_granted(with_start_cpus(managers, state, uid), free, record, _list_devices(record, devices)[0])[0]
     if resized.grants == free:
         return state
     if not state.grants.cpu.held_by(uid):
@@ -222,7 +223,7 @@ def _admit_again(managers: Managers, state: State, uids: Sequence[str], devices:
     def attempt(before: State, group: Sequence[str]) -> tuple[State, list[str]]:
         after = without_pods(managers, before, group)
         for uid in group:
-            after = _admit(managers, after, before.pods[uid], devices) or after
+            after = _admit(with_start_cpus(managers, before, uid), after, before.pods[uid], devices) or after
         admitted = [uid for uid in group if uid in after.pods]
         return replace(after, pods={**before.pods, **after.pods}), admitted  # in the order of admission
 

@@ -29,6 +29,7 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.pods.cpu_preferences import granted_preferences, with_granted
 from pinfold.policies.resize.granted import as_best_effort, list_without_narrow_core
 from pinfold.policies.resize.pinned import ResizeRejectionError, resize_freely
+from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.policies.topologymanager.options import TopologyScope
 
 
@@ -101,6 +102,7 @@ def replace_cpus(
 
 def _divide(managers: Managers, state: State, uid: str, devices: PodDevices) -> Iterator[_Part]:
     grants, topology = state.grants, managers.machine.topology
+    managers = with_start_cpus(managers, state, uid)
     held = grants.cpu.held_by(uid)
     record = state.pods.get(uid) or PodRecord(Pod(uid, uid))
     if uid in state.pods or topology.whole_cores_of(held) != held:

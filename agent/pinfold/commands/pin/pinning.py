@@ -86,6 +86,7 @@ class _Trial:
     holders: Mapping[str, PodEntry]  # by UID: the pins without a unit, which may give up their allocation
     status_before: PodEntry | None
     preview: Mapping[str, Any]  # the JSON of `explain`; empty if it is not needed
+    warnings: Sequence[str]
 
     @property
     def is_admitted(self) -> bool:
@@ -122,6 +123,8 @@ def pin_workload(
     plan = _plan_pin(clients, name, resource_limits, container, queue, preemptible, preferences)
     warnings = _check_plan(clients, plan)
     trial = _try_admission(clients, plan, needs_preview=bool(queue) or MEMORY in resource_limits)
+    for warning in trial.warnings:
+        announce(f"Warning: {warning}")
     _prepare_memory(clients, plan, trial, announce)
     outcome = _apply_plan(clients, plan, trial)
     return [*_describe_outcome(clients, plan, trial, outcome, name, queue), *warnings]
@@ -208,7 +211,7 @@ def _try_admission(clients: HostClients, plan: _Plan, *, needs_preview: bool) ->
         raise PinRejectedError(f"pod default/{pod} was rejected: {rejection['message']}", hint=rejection["hint"])
     if MEMORY in plan.limits:
         check_numa_nodes(clients, plan.service, plan.slice_name, prediction, plan.limits[MEMORY].value())
-    return _Trial(holders, status_before, preview)
+    return _Trial(holders, status_before, preview, prediction.get("warnings", ()))
 
 
 def _prepare_memory(clients: HostClients, plan: _Plan, trial: _Trial, announce: Callable[[str], None]) -> None:

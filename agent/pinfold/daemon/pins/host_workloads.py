@@ -57,10 +57,12 @@ from pinfold.policies.pods.host_workloads import (
 )
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
 from pinfold.policies.resize.state import same_sizes
+from pinfold.policies.start_cpus import describe_new_displacements
 from pinfold.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.granted_preferences import needs_new_cpus
 from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.pin_changes import PINS, admit_again
+from pinfold.reconcile.preview import preview_resize
 from pinfold.reconcile.steps.reconciliation import Handlers
 
 # How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
@@ -299,14 +301,15 @@ def describe_memory_destination(
 ) -> Mapping[str, Any]:
     """Return the NUMA nodes to which a manifest would move a pin's memory, if any, and what is available on each node.
 
-    If an admitted pin needs a new allocation that does not fit, `rejection` says why, and what would.
+    If an admitted pin needs a new allocation that does not fit, `rejection` says why, and what would. `warnings` names the
+    running containers that would lose the last of their first CPUs.
 
     given: the resources that `pinfold pin` was given.
     """
     state = state_manager.state
     managers = state_manager.managers
     options = state_manager.rules.options
-    nodes, rejection = 0, {}
+    nodes, rejection, after = 0, {}, state
     for desired in decode_manifests(manifest.encode(errors="surrogatepass"), "manifest").pods:
         pod = locate_device(desired, options.root).pod
         record = state.pods.get(pod.uid)
@@ -318,7 +321,18 @@ def describe_memory_destination(
             before = nodes_of(charged_blocks(state.grants.memory, pod.uid))
             nodes = nodes_of(charged_blocks(result.grants.memory, pod.uid))
             nodes = 0 if nodes in (before, managers.machine.nodes_with_memory) else nodes
-    return {"nodes": format_list(nodes), "available": list(read_available(options).items()), "rejection": rejection}
+            if result.admitted:
+                after = replace(state, grants=result.grants)
+        else:
+            after = preview_resize(
+                managers, state_manager.node_capacity, state, record, pod, fingerprint=desired.fingerprint
+            ).state
+    return {
+        "nodes": format_list(nodes),
+        "available": list(read_available(options).items()),
+        "rejection": rejection,
+        "warnings": describe_new_displacements(managers, state, after),
+    }
 
 
 def _admit_with_advice(node: NodeCapacity, pod: Pod, managers: Managers, state: State) -> AdmissionResult:

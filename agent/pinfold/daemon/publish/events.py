@@ -25,9 +25,12 @@ from pinfold.model.cgroup_names import CgroupKey
 from pinfold.model.state import PodRecord, State
 from pinfold.model.text.plurals import format_count
 from pinfold.model.text.verdicts import format_cause
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.rejection_hints import refer_to_explain
 from pinfold.policies.differences import RESIZE_REASONS, Reason
 from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
+from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.start_cpus import describe_displacement, list_displaced
 from pinfold.reconcile.events import PodEvent, PodEvents, split_events
 from pinfold.reconcile.observation import Decision, DecisionKind
 from pinfold.reconcile.resize_events import describe_size_changes
@@ -80,6 +83,7 @@ class EventRecorder:
         self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
         self._events = PodEvents(state_manager.state, repeat_unplaced=True)
         self._announced = state_manager.state  # the last state for which Events were written
+        self._displaced: Set[tuple[str, str]] = frozenset()  # a restarted agent reports them again
         self._drift = DriftReview()
 
     def record_decisions(self, previous_state: State, decisions: tuple[Decision, ...], duration_seconds: float) -> None:
@@ -121,6 +125,21 @@ class EventRecorder:
         before, self._announced = self._announced, state
         for event in split_events(self._state_manager.managers, before, state, self._state_manager.devices):
             self._emit_event(event)
+
+    def report_displaced(self, listed: Iterable[DesiredPod]) -> None:
+        """Warn once about each container that has none of its first CPUs, unless the kubelet is restarting it anyway."""
+        state = self._state_manager.state.without_deleted_pods()
+        displaced = set(list_displaced(self._state_manager.managers, state))
+        if displaced - self._displaced:
+            restarting = {desired.pod.uid for desired in listed if desired.awaits_restart}
+            displaced = {key for key in displaced if key in self._displaced or key[0] not in restarting}
+        for uid, name in sorted(displaced - self._displaced):
+            record = state.pods[uid]
+            message = describe_displacement(record, name)
+            log_event(_log, logging.WARNING, "first CPUs lost", pod=record.pod.namespaced_name, message=message)
+            if admitted_by_kubelet(record.source):
+                self._emit_event(PodEvent(record.pod, "FirstCPUsLost", message, True))
+        self._displaced = displaced
 
     def record_state_repairs(self) -> None:
         """Log the automatic state repairs. If other repairs need an administrator's confirmation, fail the readiness check."""

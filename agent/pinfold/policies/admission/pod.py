@@ -32,6 +32,7 @@ from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.validation import InvalidPodError, require_valid
 from pinfold.policies.rejection import RejectionError
 from pinfold.policies.resize_reservations import describe_reservations, find_reservations, pods_affecting_reservations
+from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.policies.topologymanager.devices import device_hints
 
 _MAX_LISTED_PODS = 3  # the maximum number of terminating pods listed in one hint
@@ -75,6 +76,7 @@ def admit_pod(
             check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
     except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
+    managers = with_start_cpus(managers, state, pod.uid)
     amounts = amounts or PodAmounts()
     changing = amounts.census(state.pods).changing.values()
     held = hold_back(state.grants, changing)
@@ -83,6 +85,8 @@ def admit_pod(
     def admit_beside(reservations: Sequence[ResizeReservation]) -> AdmissionResult:
         free = without_reserved(held, reservations)
         found = admit(managers, free, pod, hints)
+        if managers.start_cpus:
+            found = replace(found, start_cpus=managers.start_cpus)
         if free is state.grants:
             return found
         return replace(found, grants=free_again(state.grants, free, found.grants, pod.uid))

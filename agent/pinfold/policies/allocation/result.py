@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from pinfold.model.devices import PodDevices
-from pinfold.model.state import Grants
+from pinfold.model.state import Grants, StartCPUs
 from pinfold.policies.eligibility import ExclusiveRequests
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.rejection import LackOfRoom, RejectionError
@@ -33,6 +33,7 @@ class AdmissionResult:
     failed_manager: str = ""  # see `RejectionError`
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     devices: PodDevices | None = field(default=None, compare=False)  # its input, if that was one of several choices
+    start_cpus: StartCPUs = field(default_factory=StartCPUs, compare=False)  # its input, for the decision log
 
     @classmethod
     def refused(

@@ -74,7 +74,7 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     if holds(grants, pod.uid):
         return AdmissionResult(True, grants, asked)
     usual = _admit_beside_devices(managers, grants, pod, asked, devices)
-    if not usual.admitted or not managers.config.confined_cpus:
+    if not usual.admitted or not (managers.config.confined_cpus or managers.start_cpus):
         return usual
 
     def admit_again(managers: Managers, grants: Grants) -> AdmissionResult | None:

@@ -1,21 +1,31 @@
-"""Keeps new exclusive CPUs off the CPUs to which host units are confined (`pinfold.policies.host_units.conflicts`).
+"""Keeps new exclusive CPUs off the CPUs that running programs need.
+
+Those are the CPUs to which host units are confined (`pinfold.policies.host_units.conflicts`), and those on which containers have
+started (`pinfold.policies.start_cpus`).
 
 This is only a preference. A request is first decided as the kubelet decides it. If the result takes such CPUs, the request
-is repeated with some of them hidden, and the new result is used if it is aligned at least as well. The most important aim is
-that every unit keeps one CPU. The second is that a unit with few CPUs keeps all of them.
+is repeated with some of them hidden, and the new result is used if it is aligned at least as well. The aims are, in order:
+
+1. Every unit keeps one CPU.
+2. Every running container keeps one of its first CPUs. For a container of the pod itself, the other CPUs are hidden.
+3. A unit with few CPUs keeps all of them. A container in the shared pool keeps a whole core, to which it can return.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Generic, Protocol, TypeVar
 
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.state import CPUState, Grants, nodes_of
+from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
+from pinfold.policies.cpumanager.growth import grow
 from pinfold.policies.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from pinfold.policies.host_units.conflicts import Confinement, is_narrow
 from pinfold.policies.managers import Managers, PlacementHint
+from pinfold.policies.rejection import SMTAlignmentError
 from pinfold.policies.topologymanager.hints import Hint
 
 _MAX_ATTEMPTS = 16  # for one request; each costs as much as the first decision
@@ -72,11 +82,22 @@ def avoid_confined_cpus(
     decide: repeats the request; returns None if it is rejected.
     has_devices: whether the pod has devices, or is where its scheduler expects it. It then stays on the NUMA nodes of `usual`.
     """
-    if managers.cpu is None or not managers.config.confined_cpus or managers.ignored_hint is PlacementHint.HOST_UNITS:
+    has_aims = managers.config.confined_cpus or managers.start_cpus
+    if managers.cpu is None or not has_aims or managers.ignored_hint is PlacementHint.HOST_UNITS:
         return usual, usual.grants
-    search = _Search(managers, managers.cpu, grants, uid, decide, has_devices, usual, usual, usual.grants)
+    dedicated = _find_dedicated_cpus(managers)
+    search = _Search(managers, managers.cpu, grants, uid, decide, has_devices, usual, usual, usual.grants, dedicated)
     search.run()
     return search.best, search.best_grants
+
+
+def _find_dedicated_cpus(managers: Managers) -> CPUSet:
+    topology = managers.machine.topology
+    dedicated = union(cpus for cpus in managers.config.confined_cpus if is_narrow(cpus, topology.all))
+    for cpus in managers.start_cpus.shared:
+        if whole_cores := cpus - topology.whole_cores_of(topology.all - cpus):
+            dedicated |= topology.whole_cores_of(CPUSet.of([max(whole_cores & dedicated or whole_cores)]))
+    return dedicated
 
 
 @dataclass(slots=True)
@@ -92,20 +113,28 @@ class _Search(Generic[_Result]):
     usual: _Result
     best: _Result
     best_grants: Grants
+    dedicated: CPUSet  # the CPUs of the third aim
     attempts: int = 0
 
     def run(self) -> None:
-        if self._cost(self.best_grants) == (0, 0):
+        if self._cost(self.best_grants) == (0, 0, 0):
             return
         free = self.manager.unallocated_cpus(self.before.cpu) - self.manager.reserved
-        at_risk = [
-            left
-            for cpus in self.managers.config.confined_cpus
-            if (left := cpus & free) and not cpus & self.manager.reserved
-        ]
-        dedicated = self._dedicated_cpus() & free
-        if self._try_without(dedicated | union(self._one_cpu_of(each) for each in at_risk if not each & dedicated)):
-            return
+        hidden = self._leave_to_others(free)
+        for name in self.managers.start_cpus.own:
+            self._keep_start_cpu(name, free, hidden)
+
+    def _leave_to_others(self, free: CPUSet) -> CPUSet:
+        """Hide the CPUs of the units and of the containers in the shared pool. Return those that `best` does without."""
+        confined = [*self.managers.config.confined_cpus, *self.managers.start_cpus.shared]
+        for name, cpus in self.managers.start_cpus.own.items():
+            if name not in self.usual.grants.cpu.entries.get(self.uid, {}):
+                confined.append(cpus & self.before.cpu.default)
+        at_risk = [cpus & free for cpus in confined if cpus & free and not cpus & self.manager.reserved]
+        dedicated = self.dedicated & free
+        hidden = dedicated | union(self._one_cpu_of(each) for each in at_risk if not each & dedicated)
+        if self._try_without(hidden):
+            return hidden
         hidden = CPUSet()
         for cpus in at_risk:
             if not cpus & hidden and self._try_without(hidden | (one := self._one_cpu_of(cpus))):
@@ -114,9 +143,51 @@ class _Search(Generic[_Result]):
         for core in reversed(list(self.manager.topology.core_masks.values())):
             if (more := dedicated & CPUSet(core)) and self._try_without(hidden | more):
                 hidden |= more
+        return hidden
 
-    def _dedicated_cpus(self) -> CPUSet:
-        return union(each for each in self.managers.config.confined_cpus if is_narrow(each, self.manager.topology.all))
+    def _keep_start_cpu(self, name: str, free: CPUSet, hidden: CPUSet) -> None:
+        """Make `best` a result in which one of the pod's pinned containers has one of its first CPUs, if there is a good one."""
+        started = self.managers.start_cpus.own[name]
+        held = self.before.cpu.entries.get(self.uid, {}).get(name, CPUSet())
+        taken = self._taken(self.best_grants)
+        if name not in self._list_displaced(self.best_grants):
+            return
+        if started & held:  # a decrease has released them
+            for cpu in self._list_seeds(started & held, held):
+                start_cpus = replace(self.managers.start_cpus, kept=self.managers.start_cpus.kept | cpu)
+                managers = replace(self.managers, start_cpus=start_cpus)
+                if self._try(managers, hidden) and name not in self._list_displaced(self.best_grants):
+                    self.managers = managers
+                    return
+        elif taken:
+            for offered in dict.fromkeys(self._list_offers(started, held, len(taken), free - hidden, free)):
+                if self._try(self.managers, free - offered) and name not in self._list_displaced(self.best_grants):
+                    return
+
+    def _list_offers(self, started: CPUSet, held: CPUSet, count: int, *pools: CPUSet) -> Iterator[CPUSet]:
+        """Yield sets of at least `count` free CPUs, from which an allocation cannot take enough without one of `started`."""
+        of_pod = union(self.managers.start_cpus.own.values())
+        for pool in dict.fromkeys(pools):
+            seeds = [of_pod & pool, started & pool, *self._list_seeds(started & pool, pool)]
+            for seed in seeds if started & pool else ():
+                if len(seed) < count and self.manager.options.full_pcpus_only:
+                    seed = self.manager.topology.whole_cores_of(seed) & pool
+                with suppress(NotEnoughCPUs, SMTAlignmentError):
+                    yield grow(self.manager, pool, held | seed, count - len(seed), None)
+
+    def _list_seeds(self, cpus: CPUSet, pool: CPUSet) -> Iterator[CPUSet]:
+        """Yield one of these CPUs for each uncore cache and NUMA node. If possible, its whole core is in `pool`."""
+        topology = self.manager.topology
+        seeds: dict[tuple[int, int], int] = {}
+        for cpu in (*(cpus - topology.whole_cores_of(topology.all - pool)), *(cpus & topology.all)):
+            seeds.setdefault((topology.by_id[cpu].numa, topology.by_id[cpu].uncore), cpu)
+        return (CPUSet.of([cpu]) for cpu in seeds.values())
+
+    def _list_displaced(self, after: Grants) -> list[str]:
+        """Return the pod's containers that have none of their first CPUs."""
+        entries = after.cpu.entries.get(self.uid, {})
+        own = self.managers.start_cpus.own
+        return [name for name, cpus in own.items() if not cpus & entries.get(name, after.cpu.default)]
 
     def _one_cpu_of(self, cpus: CPUSet) -> CPUSet:
         """Return the CPU that is easiest to do without. Allocation starts at the lowest ID."""
@@ -125,17 +196,22 @@ class _Search(Generic[_Result]):
     def _taken(self, after: Grants) -> CPUSet:
         return after.cpu.held_by(self.uid) - self.before.cpu.held_by(self.uid)
 
-    def _cost(self, after: Grants) -> tuple[int, int]:
-        """Return the number of settings that lose their last CPU, and the number of dedicated CPUs that are taken."""
+    def _cost(self, after: Grants) -> tuple[int, int, int]:
+        """Return the numbers of settings and of containers that lose their last CPU, and of dedicated CPUs that are taken."""
         taken, held = self._taken(after), after.cpu.held
         starved = sum(bool(cpus & taken) and cpus <= held for cpus in self.managers.config.confined_cpus)
-        return starved, len(taken & self._dedicated_cpus())
+        displaced = sum(bool(cpus & taken) and cpus <= held for cpus in self.managers.start_cpus.shared)
+        return starved, displaced + len(self._list_displaced(after)), len(taken & self.dedicated)
 
     def _try_without(self, hidden: CPUSet) -> bool:
         """Make `best` a result without these CPUs, if there is a good one. Return whether it now is."""
         if not hidden & self._taken(self.best_grants):
             return True
-        while self.attempts < _MAX_ATTEMPTS and (found := self._decide_without(hidden)) is not None:
+        return self._try(self.managers, hidden)
+
+    def _try(self, managers: Managers, hidden: CPUSet) -> bool:
+        """Repeat the request without these CPUs. Return whether the result is better, and so has become `best`."""
+        while self.attempts < _MAX_ATTEMPTS and (found := self._decide_without(managers, hidden)) is not None:
             result, after = found
             if self._is_as_aligned(result):
                 if self._cost(after) >= self._cost(self.best_grants):
@@ -149,12 +225,12 @@ class _Search(Generic[_Result]):
             hidden |= more
         return False
 
-    def _decide_without(self, cpus: CPUSet) -> tuple[_Result, Grants] | None:
+    def _decide_without(self, managers: Managers, cpus: CPUSet) -> tuple[_Result, Grants] | None:
         self.attempts += 1
         state = self.before.cpu
         hidden = cpus & self.manager.unallocated_cpus(state) - self.manager.reserved
         shared = hidden & state.default  # these still count toward the minimum of the shared pool
-        managers = replace(self.managers, min_shared_cpus=max(self.managers.min_shared_cpus - len(shared), 0))
+        managers = replace(managers, min_shared_cpus=max(managers.min_shared_cpus - len(shared), 0))
         reduced = CPUState(state.default - hidden, state.entries, {**state.pod_entries, _HIDDEN: hidden})
         if (result := self.decide(managers, replace(self.before, cpu=reduced))) is None:
             return None

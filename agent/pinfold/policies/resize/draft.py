@@ -113,6 +113,8 @@ class ResizeDraft:
         manager = self.managers.cpu
         assert manager is not None
         initial = (self.initial.cpus.get(container) if container else self.initial.pod_cpus) or CPUSet()
+        if len(with_start_cpus := first | (self.managers.start_cpus.kept & held)) <= total:
+            first = with_start_cpus
         division = self.find_division(container)
         others = CPUSet()
         if container and self.managers.effective_scope is TopologyScope.POD:

@@ -154,7 +154,7 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
         raise ResizeRejectionError(
             f"{rejection}{note}", never=False, detail=_rejection_reason(rejection), hint=rejection.hint
         ) from rejection
-    if not managers.config.confined_cpus:
+    if not (managers.config.confined_cpus or managers.start_cpus):
         return usual
 
     def resize_again(managers: Managers, grants: Grants) -> PinnedResize | None:

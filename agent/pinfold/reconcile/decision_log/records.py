@@ -20,7 +20,7 @@ from pinfold.model.derived import IncrementalCache, find_changed_keys
 from pinfold.model.device_counts import CountedDevices, count_by_nodes
 from pinfold.model.devices import DeviceNodes, PodDevices
 from pinfold.model.pod import Pod
-from pinfold.model.state import Grants, State
+from pinfold.model.state import Grants, StartCPUs, State
 from pinfold.model.versions import ResizeRule
 from pinfold.pods.formats.allocation_fields import block_objects
 from pinfold.pods.formats.resource_claims import encode_claimed_devices
@@ -213,6 +213,7 @@ def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str,
     devices: the NUMA nodes of the pod's and the node's devices, if they affected the decision.
     claimedDevices: the devices of the pod's resource claims, for information.
     reserved: the CPUs and memory that waiting resizes had reserved; absent if there were none.
+    startCpus: the first CPUs of running containers that the decision took into account; absent if there were none.
     """
     record = state_after.pods.get(decision.pod.uid)
     op: dict[str, Any] = {"op": "admit", "pod": _encode_recorded_pod(decision.pod)}
@@ -225,7 +226,15 @@ def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str,
         op["claimedDevices"] = encode_claimed_devices(decision.claimed)
     if decision.reserved:
         op["reserved"] = [_encode_reservation(each) for each in decision.reserved]
+    if starts := decision.start_cpus:
+        op["startCpus"] = {"own": encode_sets(starts.own), "shared": list(map(str, starts.shared))}
     return op
+
+
+def decode_start_cpus(starts: Field) -> StartCPUs:
+    """Decode the `startCpus` field of an operation, which may be absent. Raises BadInputError."""
+    own = {name: each.decoded(decode_set) for name, each in starts.get("own").entries()}
+    return StartCPUs(own, tuple(each.decoded(decode_set) for each in starts.get("shared").elements()))
 
 
 def _encode_reservation(reservation: ResizeReservation) -> dict[str, Any]:

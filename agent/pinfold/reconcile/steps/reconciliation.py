@@ -181,7 +181,9 @@ class Reconciliation:
     def describe_admission(self, event: DecisionKind, pod: Pod, result: AdmissionResult) -> Decision:
         """Return a decision with the inputs that a replay of the admission needs."""
         claimed = self.seen.devices.claims.get(pod.uid, NO_CLAIMS).devices
-        return Decision(event, pod, devices=result.devices, reserved=result.reserved, claimed=claimed)
+        return Decision(
+            event, pod, devices=result.devices, reserved=result.reserved, claimed=claimed, start_cpus=result.start_cpus
+        )
 
     def admit(self, pod: Pod, source: str) -> AdmissionResult:
         """Decide whether a pod can be admitted now. The node capacity check is skipped if a kubelet has admitted the pod."""

@@ -21,6 +21,7 @@ from pinfold.policies.resize.decide import ResizeResult, decide_resize, retry_or
 from pinfold.policies.resize.granted import resize_granted, unpin_ineligible
 from pinfold.policies.resize.shortfall import pinned_shortfall, surely_lacks_cpus
 from pinfold.policies.resize.state import answered
+from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.reconcile import resize_events
 from pinfold.reconcile.beside_kubelet import (
     PAUSED_MESSAGE,
@@ -117,6 +118,7 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
     elif run.seen.paused:
         run.obstacles[pod.uid] = Difference(Reason.RESIZE_SHORT, PAUSED_MESSAGE)
     else:
+        managers = with_start_cpus(managers, run.state, pod.uid)
         free = run.free_for(record)
         unpinned = find_unpinned_cpus(run.state, run.seen.devices)
         devices, *without_claims = list_device_choices(managers, pod, run.seen.devices, unpinned)
@@ -174,7 +176,8 @@ def _reject_resize(run: Reconciliation, record: PodRecord, result: ResizeResult)
 
 def decide_in_place(run: Reconciliation, record: PodRecord, desired: Pod, free: Grants) -> ResizeResult:
     """Decide on a resize that adds to or takes from the pod's allocation. `free` is from `Reconciliation.free_for`."""
-    result = decide_resize(run.managers, run.node, free, run.state.pods, record, desired, run.amounts)
+    managers = with_start_cpus(run.managers, run.state, desired.uid)
+    result = decide_resize(managers, run.node, free, run.state.pods, record, desired, run.amounts)
     if result.reason != "OutOfmemory":
         return result
     in_use = partial(pod_with_resources_in_use, rule=run.managers.resize_rule)

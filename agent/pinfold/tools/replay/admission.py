@@ -27,7 +27,8 @@ from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.decision_log.node import JSONObject, cpu_facts, decode_config, encode_grants, start_or_error
-from pinfold.reconcile.decision_log.records import decode_devices, decode_reservations
+from pinfold.reconcile.decision_log.records import decode_devices, decode_reservations, decode_start_cpus
+from pinfold.support.parsing.fields import Field
 from pinfold.tools.replay.runner import Context
 from pinfold.topology.machine import Machine
 
@@ -138,6 +139,8 @@ def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     pod = decode_logged_pod(op["pod"])
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     node.reserved = decode_reservations(op.get("reserved", []), "reserved")
+    if (start_cpus := decode_start_cpus(Field(op).get("startCpus"))) != node.managers.start_cpus:
+        node.managers = replace(node.managers, start_cpus=start_cpus)
     if op.get("placed"):
         node.pods = without_key(node.pods, pod.uid)
     outcome = _admit_simulated_pod(node, pod, devices, kubelet_admitted=bool(op.get("second")))

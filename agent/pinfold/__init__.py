@@ -33,4 +33,4 @@ Start in daemon/loop.py, which connects the subjects. The `__init__.py` of each 
 | model/, support/ | the values and the plumbing that all subjects share |
 """
 
-__version__ = "0.10.0"  # the only definition; run `make generate` after changing it
+__version__ = "0.11.0"  # the only definition; run `make generate` after changing it

@@ -141,7 +141,7 @@ spec:
       initContainers:
         - name: release
           args: [cleanup, node]
-          image: "localhost/pinfold:0.10.0"
+          image: "localhost/pinfold:0.11.0"
           imagePullPolicy: IfNotPresent
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -181,7 +181,7 @@ spec:
       containers:
         - name: done
           command: [sleep, infinity]
-          image: "localhost/pinfold:0.10.0"
+          image: "localhost/pinfold:0.11.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             runAsNonRoot: true

@@ -67,7 +67,7 @@ spec:
       containers:
         - name: pinfold
           args: [run, --initial-config, /etc/pinfold-revision/config.yaml]
-          image: "localhost/pinfold:0.10.0"
+          image: "localhost/pinfold:0.11.0"
           imagePullPolicy: IfNotPresent
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

@@ -17,4 +17,4 @@ replacements:
 #  - path: migration-patch.yaml
 # An image from your registry; set it in cleanup.yaml too:
 #images:
-#  - {name: localhost/pinfold, newName: registry.example/pinfold, newTag: 0.10.0}
+#  - {name: localhost/pinfold, newName: registry.example/pinfold, newTag: 0.11.0}

@@ -9,7 +9,7 @@ spec:
       containers:
       - name: migration
         args: [checkpoint, migrate, --ready-file, /tmp/ready]
-        image: localhost/pinfold:0.10.0
+        image: localhost/pinfold:0.11.0
         imagePullPolicy: IfNotPresent
         env:
         - name: NODE_NAME

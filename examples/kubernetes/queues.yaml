@@ -143,7 +143,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: queues
-          image: "localhost/pinfold:0.10.0"
+          image: "localhost/pinfold:0.11.0"
           imagePullPolicy: IfNotPresent
           args: [queues, serve, --config, /etc/pinfold/config.yaml]
           env:

@@ -18,8 +18,8 @@ from tests.harness.agents import TWO_SOCKETS
 from tests.release.earlier import COMMITS
 
 pytestmark = pytest.mark.real
-STORED = {path.parent.name.removeprefix("stored-"): path for path in sorted(ROOT.glob("fixtures/stored-*/chart"))}
 EARLIER = list(COMMITS)
+STORED = {version: path for version in EARLIER if (path := ROOT / f"fixtures/stored-{version}/chart").exists()}
 USER_VALUES = [
     pytest.param(version, values, id=f"{version}-{name}")
     for version, path in STORED.items()

@@ -38,12 +38,13 @@ def assert_nothing_lost(old, new, path=""):
 
 def restore_links(directory, state_directory):
     """Create the links in the directory's `links.json`, and the file of the installation to which they lead."""
-    target = directory / "installed/agent/node/state/holds.py"
-    target.parent.mkdir(parents=True)
-    target.touch()
     (state_directory / "evicted").mkdir()
     for name, text in json.loads((directory / "links.json").read_bytes()).items():
-        (state_directory / name).symlink_to(text.replace("PREFIX", str(directory / "installed")))
+        target = Path(text.replace("PREFIX", str(directory / "installed")))
+        if text.startswith("PREFIX"):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.touch()
+        (state_directory / name).symlink_to(target)
 
 
 def as_text(resources):

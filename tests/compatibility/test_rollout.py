@@ -25,11 +25,12 @@ pytestmark = pytest.mark.real  # for the git history
 PUBLISH = """
 import json, sys
 sys.dont_write_bytecode = False
-from agent.formats.served.occupancy import encode_occupancy
-from agent.model.podresources import NodeDevices
-from tests.fleet.agents import Worker, small
-from tests.support.nodes import named
-from tests.support.pods import guaranteed
+sys.path.insert(0, "agent")
+from pinfold.model.devices import NodeDevices
+from pinfold.occupancy.formats.report import encode_occupancy
+from tests.harness.nodes import named
+from tests.harness.pods import guaranteed
+from tests.occupancy.cluster.agents import Worker, small
 
 gpus = {"example.com/gpu": (1,) * int(sys.argv[1])} if int(sys.argv[1]) else {}
 worker = Worker(small(), named("db", guaranteed("4")), in_pod=False, devices=NodeDevices({}, gpus, True))
@@ -37,10 +38,11 @@ print(json.dumps({"topology": worker.topology(), "pod": worker.pod("db"), "repor
 """
 SERVE_TOKENS = """
 import pathlib, sys
-from agent.device_plugin.directory import PluginDirectory
-from agent.device_plugin.in_agent import AgentPlugin
-from agent.policy.reconcile.tokens.cpu_tokens import CPUToken
-from agent.serve.loop import ServingLoop
+sys.path.insert(0, "agent")
+from pinfold.parts.device_plugin.directory import PluginDirectory
+from pinfold.parts.device_plugin.in_agent import AgentPlugin
+from pinfold.reconcile.tokens.cpu_tokens import CPUToken
+from pinfold.support.servers.loop import ServingLoop
 
 with ServingLoop() as loop:
     plugin = AgentPlugin(loop, PluginDirectory(pathlib.Path(sys.argv[1])), lambda: None)
@@ -53,7 +55,7 @@ with ServingLoop() as loop:
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory):
-    return extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent", "pinfold", "tests", "fixtures")
+    return extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent", "tests", "fixtures")
 
 
 @pytest.fixture(scope="module", params=[0, 2, 70], ids="{} GPUs".format)

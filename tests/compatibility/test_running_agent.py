@@ -13,7 +13,7 @@ import pytest
 from pinfold import __version__
 from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.harness.forked import run_pinfold
-from tests.release.earlier import PREVIOUS, extract_release
+from tests.release.earlier import PREVIOUS, extract_release, find_import_root
 
 pytestmark = pytest.mark.real  # for the git history
 MISMATCH = f"but this command is version {__version__}"
@@ -23,8 +23,8 @@ RESTART = "restart the agent (`systemctl restart pinfold`)"
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
     """The environment in which `python -P` runs the previous release."""
-    tree = extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent", "pinfold")
-    return {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
+    tree = extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), "agent")
+    return {"PYTHONPATH": str(find_import_root(tree)), "PYTHONDONTWRITEBYTECODE": ""}
 
 
 def build_agent(directory, **options):
@@ -110,5 +110,5 @@ def test_pin_of_the_previous_release_does_not_skip_its_checks_beside_this_agent(
         command = [sys.executable, "-P", "-m", "pinfold", "pin", "--container", "web", "--cpu=1"]
         selection = {"PINFOLD_SOCKET": str(tmp_path / "control.sock")}
         done = subprocess.run(command, env=environment | selection, capture_output=True, text=True, check=False)
-        assert "use the same pinfold version" in done.stderr
+        assert f"but this command is version {PREVIOUS}" in done.stderr
         assert list(agent.manifests.iterdir()) == []

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from importlib.resources import files
+from pathlib import Path
 
 import pytest
 import yaml
@@ -36,8 +37,13 @@ def install(version, tmp_path_factory):
     options = ("--quiet", "--no-deps", "--no-index", "--no-build-isolation", "--no-compile", f"--target={target}")
     subprocess.run([sys.executable, "-m", "pip", "install", *options, source], check=True)
     environment = {"PYTHONPATH": str(target)}
-    assert run(environment, "-m", "agent", "--version").startswith(f"pinfold {version} ")
+    assert run(environment, "-m", find_module(environment), "--version").startswith(f"pinfold {version} ")
     return environment
+
+
+def find_module(environment):
+    """Up to 0.9.0, the package is `agent`."""
+    return "agent" if Path(environment["PYTHONPATH"], "agent").is_dir() else "pinfold"
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +62,7 @@ def agents(directory, previous, **config):
     """Return this release's agent and the previous release's, with the same directory."""
     node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet")}
     current = Agent(directory, {"node": node, **config})
-    return current, replace(current, launcher=("-P", "-m", "agent"), environment=previous)
+    return current, replace(current, launcher=("-P", "-m", find_module(previous)), environment=previous)
 
 
 def allocations(agent):
@@ -204,7 +210,7 @@ def test_host_with_queues_keeps_its_allocations_evictions_and_mode_after_a_recla
         earlier.until_pod("batch")
         earlier.manifest("urgent", queued_pod_text("urgent", "4", "prod"))
         assert [each["name"] for each in earlier.until_pod("urgent")["refused"]] == ["batch"]
-        run(previous, "-m", "agent", "pause", f"--socket={tmp_path / 'control.sock'}")
+        run(previous, "-m", "pinfold", "pause", f"--socket={tmp_path / 'control.sock'}")
         before = allocations(earlier)
         (eviction,) = earlier.status()["evictions"]
     with launched(current):

@@ -5,16 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 
 from pinfold import __version__
-from tests.release.earlier import extract_release
+from tests.release.earlier import extract_release, find_package
 
 
 def import_release(cluster, version: str, *paths: str) -> Path:
     """Build the image of a release and import it on all nodes. Return a directory with these paths of its tree."""
     directory = extract_release(version, cluster.directory / f"released-{version}", "agent", *paths)
-    # Up to 0.9.0, the package is `agent`. The build fails if the command would run today's code instead.
+    package = find_package(directory)
+    # The build fails if the command would run today's code instead.
     (directory / "Containerfile").write_text(
-        f"FROM localhost/pinfold:{__version__}\nCOPY agent /released/agent\nENV PYTHONPATH=/released\n"
-        "RUN python3 -m compileall -q /released && sed -i s/pinfold.__main__/agent.__main__/ /opt/pinfold/bin/pinfold\n"
+        f"FROM localhost/pinfold:{__version__}\n"
+        f"COPY {package.relative_to(directory)} /released/{package.name}\nENV PYTHONPATH=/released\n"
+        "RUN python3 -m compileall -q /released && "
+        f"sed -i s/pinfold.__main__/{package.name}.__main__/ /opt/pinfold/bin/pinfold\n"
         f"RUN pinfold --version | grep '^pinfold {version} '\n"
     )
     image, saved = f"localhost/pinfold:{version}", directory / "image.tar"

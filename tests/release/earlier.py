@@ -22,6 +22,7 @@ COMMITS = {
     "0.7.0": "676f84b0",
     "0.8.0": "10838a5a",
     "0.9.0": "4900b82b",
+    "0.10.0": "eb899226",
 }
 PREVIOUS = list(COMMITS)[-1]
 
@@ -48,8 +49,8 @@ def find_import_root(tree: Path) -> Path:
 
 
 def pack_release(version: str, directory: Path) -> Path:
-    """Return an archive with the code of an earlier release, and its bytecode."""
-    tree = extract_release(version, directory / version, "agent", "pinfold")
+    """Return an archive with the package of an earlier release, and its bytecode."""
+    tree = find_import_root(extract_release(version, directory / version, "agent"))
     assert compileall.compile_dir(tree, quiet=1)
     path = directory / f"{version}.tar"
     with tarfile.open(path, "w") as archive:

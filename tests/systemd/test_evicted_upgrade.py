@@ -1,4 +1,4 @@
-"""An upgrade from the previous release starts no evicted service. The steps are in `evictions/upgrade.py`."""
+"""An upgrade starts no evicted service. The steps are in `evictions/upgrade.py`."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ import tarfile
 import pytest
 
 from release import bundle
-from tests.release.earlier import PREVIOUS, extract_release
+from tests.release.earlier import extract_release
 from tests.systemd import cache
 from tests.systemd.document import bash_blocks
 from tests.systemd.two_boots import run_boots, step
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("nspawn"), pytest.mark.timeout(900)]
+RELEASE = "0.9.0"  # the last one whose links lead to a file that the current package lacks
 
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     job, dist = (tmp_path_factory.mktemp(name) for name in ("job", "dist"))
-    previous = extract_release(PREVIOUS, job / "previous")
+    previous = extract_release(RELEASE, job / "previous")
     bundle.build_wheel(previous, previous)
     with tarfile.open(bundle.make(dist, cache.PYTHON, platform.machine())) as archive:
         archive.extractall(dist / "unpacked")

@@ -1,4 +1,4 @@
-"""The steps of `test_evicted_upgrade.py` in the container: upgrades while the previous release's agent holds a service."""
+"""The steps of `test_evicted_upgrade.py` in the container: upgrades while an earlier release's agent holds a service."""
 
 from __future__ import annotations
 

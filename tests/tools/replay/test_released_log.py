@@ -21,6 +21,7 @@ FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
         ("0.6.0", "TopologyAffinityError", 5),
         ("0.8.0", "TopologyAffinityError", 7),
         ("0.9.0", "TopologyAffinityError", 7),
+        ("0.10.0", "TopologyAffinityError", 7),
     ],
 )
 def test_decision_log_of_each_release_replays_without_differences(capsys, version, rejection, records):

@@ -145,7 +145,11 @@ class Node:
     def _decide(self) -> None:
         managers, wanted = self.rules.managers, tuple(self._desired.values())
         scope = self._unchanged.select_pods_to_reconcile(managers, self.state, wanted)
-        self.seen = Observation(wanted, now_seconds=self.clock(), cgroups_seen=True, scope=scope)
+        instances = {}
+        for desired in wanted:
+            for key in desired.running_containers:
+                instances[key.pod, key.container] = (key.instance,)
+        self.seen = Observation(wanted, instances=instances, now_seconds=self.clock(), cgroups_seen=True, scope=scope)
         plan = decide(managers, self.rules.node, self.state, self.seen, {}, amounts=self._amounts)
         if plan.state is not self.state:
             self._snapshot = replace(self._snapshot, state=plan.state)

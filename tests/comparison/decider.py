@@ -72,7 +72,8 @@ def answer(question) -> dict:
     pods = map(decode_pod, question["pods"])
     wanted = [DesiredPod(pod, source, running="" if pod.uid == starting else "app") for pod in pods]
     devices = decode_devices(question["inventory"], question["devices"])
-    agent.reconcile(Observation(wanted, devices=devices))
+    instances = {(each.pod.uid, "app"): ("1",) for each in wanted if each.running}
+    agent.reconcile(Observation(wanted, devices=devices, instances=instances))
     agent.save_resize_results(Actuation())
     if question["event"] == "repair":
         agent.apply_repair()

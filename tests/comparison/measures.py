@@ -9,7 +9,8 @@ from pinfold.model.state import ResizeState, nodes_of
 from tests.reconcile.lifetime_model import lasting, peak_of
 
 NOT_ADMITTED = "not admitted"
-# These measures of a round trip rank below the others.
+# These measures rank below the others.
+NO_FIRST_CPU = "containers without a first CPU"
 NEW_MARK = "marked after a round trip"
 NEXT_POD = "next pod: "  # a prefix
 
@@ -65,6 +66,17 @@ def measure_container(history, cpus, of_pod, memory, devices, *, is_slice) -> di
         "shared cores despite the option": spreads * (len(cpus) - len(threads)),
         "caches despite the option": packs * len({cpu.uncore for cpu in cpus}),
     }
+
+
+def get_cpus(cpu_state, uid):
+    """Return the CPUs of the pod's container `app`."""
+    return cpu_state.entries.get(uid, {}).get("app", cpu_state.default)
+
+
+def count_displaced(before, after) -> int:
+    """Return how many containers of the whole node have none of the CPUs on which they started."""
+    starts = {uid: record.starts["app"] for uid, record in before.pods.items() if record.starts and uid in after.pods}
+    return sum(not start.cpus & get_cpus(after.grants.cpu, uid) for uid, start in starts.items())
 
 
 def describe(history, uid, state) -> str:

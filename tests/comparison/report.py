@@ -16,8 +16,18 @@ from pathlib import Path
 
 from tests.comparison import decider
 from tests.comparison.histories import History, read_state
-from tests.comparison.measures import NEW_MARK, NEXT_POD, NOT_ADMITTED, count_by_node, describe, measure
-from tests.comparison.round_trips import NEXT, RESIZED, RoundTrip
+from tests.comparison.measures import (
+    NEW_MARK,
+    NEXT_POD,
+    NO_FIRST_CPU,
+    NOT_ADMITTED,
+    count_by_node,
+    count_displaced,
+    describe,
+    get_cpus,
+    measure,
+)
+from tests.comparison.round_trips import NEXT, RESIZED, FractionTrip, RoundTrip
 from tests.comparison.trades import TRADES, Trade
 from tests.compatibility.stored import FACT_ANNOTATIONS
 from tests.release.earlier import COMMITS, extract_release, find_import_root
@@ -26,6 +36,20 @@ VERDICTS = ("better", "traded", "equal", "worse")
 DECIDER = "tests/comparison/decider.py"
 OLDEST_DECIDER = "0.9.0"  # it also runs with the releases before it
 RELEASES_BEFORE = list(COMMITS)[: list(COMMITS).index(OLDEST_DECIDER)]
+
+
+def encode_payload(payload, schema: int) -> str:
+    line = json.dumps(payload | {"schema": schema})
+    digest = hashlib.sha256(line.encode()).hexdigest()
+    return f'{{"schema":{schema},"bytes":{len(line)},"sha256":"{digest}"}}\n{line}\n'
+
+
+def convert_to_schema_4(state: str) -> str:
+    """Return a state file in the form that 0.10.0 reads."""
+    payload = json.loads(state.splitlines()[1])
+    for record in payload["pods"]:
+        record.pop("starts", None)
+    return encode_payload(payload, min(payload["schema"], 4))
 
 
 def convert_to_schema_3(state: str) -> str:
@@ -42,9 +66,7 @@ def convert_to_schema_3(state: str) -> str:
             for name, value in pod.pop("facts", {}).items():
                 text = value if isinstance(value, str) else json.dumps(value)
                 pod["metadata"].setdefault("annotations", {})[FACT_ANNOTATIONS[name]] = text
-    line = json.dumps(payload | {"schema": 3})
-    digest = hashlib.sha256(line.encode()).hexdigest()
-    return f'{{"schema":3,"bytes":{len(line)},"sha256":"{digest}"}}\n{line}\n'
+    return encode_payload(payload, 3)
 
 
 def extract_decider(name: str, directory: Path) -> Path:
@@ -58,9 +80,12 @@ def start_decider(tree):
     """Yield a function like `decider.answer`, which uses the source and the decider in this directory."""
     command, environment = [sys.executable, tree / DECIDER], {**os.environ, "PYTHONPATH": str(find_import_root(tree))}
     needs_schema_3 = not any("\nclass AgentFacts:" in path.read_text() for path in tree.rglob("pod.py"))
+    needs_schema_4 = not any("\nclass ContainerStart:" in path.read_text() for path in tree.rglob("state.py"))
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
 
         def decide(question):
+            if needs_schema_4:
+                question = question | {"state": convert_to_schema_4(question["state"])}
             if needs_schema_3:
                 question = question | {"state": convert_to_schema_3(question["state"])}
             print(json.dumps(question), file=child.stdin, flush=True)
@@ -149,6 +174,11 @@ def compare_round_trip(report, trip, decide_old, decide_new) -> None:
     history, runs = trip.history, (trip.run(decide_old), trip.run(decide_new))
     returned = [read_state(answers["round trip"]) for answers in runs]
     was, now = (measure(history, RESIZED, state) for state in returned)
+    first = [read_state(answers["start"]).grants.cpu for answers in runs]
+    was[NO_FIRST_CPU], now[NO_FIRST_CPU] = (
+        int(get_cpus(cpu, RESIZED).mask & get_cpus(state.grants.cpu, RESIZED).mask == 0)
+        for cpu, state in zip(first, returned, strict=True)
+    )
     was[NEW_MARK], now[NEW_MARK] = (
         int(RESIZED in answers["round trip"]["misaligned"] and RESIZED not in answers["start"]["misaligned"])
         for answers in runs
@@ -168,12 +198,16 @@ def compare(seeds, decide_old, decide_new=decider.answer, trades=TRADES) -> Repo
         history = History(seed)
         for name in ("first", "second"):  # most of what a resize leaves behind needs free NUMA nodes
             compare_round_trip(report, RoundTrip(history, name), decide_old, decide_new)
+        compare_round_trip(report, FractionTrip(history, "empty"), decide_old, decide_new)
         for question, uids, new in history.list_questions(decide_new):
             before, old = read_state(question), read_state(decide_old(question))
             for uid in uids:
                 example = describe_decision(history, question["event"], uid, before, old, new)
-                report.add(measure(history, uid, old), measure(history, uid, new), example)
+                was, now = measure(history, uid, old), measure(history, uid, new)
+                was[NO_FIRST_CPU], now[NO_FIRST_CPU] = (count_displaced(before, state) for state in (old, new))
+                report.add(was, now, example)
             arrived = question["starting"]
             if arrived in new.pods and len(new.pods) <= 2 and not history.is_waiting(arrived):
                 compare_round_trip(report, RoundTrip(history, arrived), decide_old, decide_new)
+                compare_round_trip(report, FractionTrip(history, arrived), decide_old, decide_new)
     return report

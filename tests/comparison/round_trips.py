@@ -1,4 +1,4 @@
-"""A new pod grows and returns to its first size, and then another pod arrives.
+"""A new pod grows, or gets a fraction of a CPU, and returns to its first size. Then another pod arrives.
 
 Each commit continues from its own states, so the comparison sees what a resize leaves behind.
 """
@@ -12,7 +12,7 @@ from tests.comparison.histories import read_state
 from tests.harness.nodes import named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 
-RESIZED, NEXT = "resized", "next"
+RESIZED, NEIGHBOR, NEXT = "resized", "neighbor", "next"
 
 
 def build_pod(shape, cpus, gib):
@@ -47,7 +47,7 @@ class RoundTrip:
             kind = random.choice([gpu, nic, nic])
             devices["app"] = {kind: [random.choice(history.inventory[kind])]}
         self.history = copy(history)
-        self.history.assigned = {**history.assigned, RESIZED: devices, NEXT: {}}
+        self.history.assigned = {**history.assigned, RESIZED: devices, NEIGHBOR: {}, NEXT: {}}
 
     def run(self, decide) -> dict:
         """Return the answer after each step."""
@@ -58,3 +58,22 @@ class RoundTrip:
             answers[event] = decide(history.ask(event))
             history.state = read_state(answers[event])
         return answers
+
+
+class FractionTrip(RoundTrip):
+    """The pod runs in the shared pool for a while, and a neighbor arrives meanwhile."""
+
+    def __init__(self, history, name) -> None:
+        super().__init__(history, f"fraction {name}")
+        random = Random(f"{history.label} {name}")
+        cores = len(history.hardware.topology.core_masks) // len(history.nodes)
+        cpus = 2 * random.randint(1, cores // 2)
+        first, fraction = (named(RESIZED, guaranteed(size, "4Gi")) for size in (str(cpus), f"{cpus}500m"))
+        pods = {**history.pods, NEIGHBOR: named(NEIGHBOR, guaranteed(str(2 * random.randint(1, cores // 2)), "4Gi"))}
+        self.steps = {
+            "start": {**history.pods, RESIZED: first},
+            "fraction": {**history.pods, RESIZED: fraction},
+            "neighbor": {**pods, RESIZED: fraction},
+            "round trip": {**pods, RESIZED: first},
+            "next arrival": {**pods, RESIZED: first, NEXT: self.steps["next arrival"][NEXT]},
+        }

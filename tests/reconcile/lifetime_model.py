@@ -10,6 +10,8 @@ It drives the agent's `StateManager`, and judges with its own arithmetic on plai
 6. A pod that is alone can take any size that would be admitted on its NUMA nodes.
 7. An unmarked pinned container has CPUs beside each of its GPUs, and memory beside those CPUs.
 8. Under `best-effort`, a container's new CPUs go where it has the fewest for each GPU, if there is room.
+9. A running container keeps a CPU on which it started, if exchanging one core would do that. Otherwise its owner is warned.
+10. Keeping such a CPU rejects no pod, and worsens no alignment.
 
 Every exemption from a rule states its reason.
 """
@@ -45,6 +47,7 @@ from pinfold.policies.grants import ResizeReservation, fresh, without_reserved
 from pinfold.policies.managers import policy_in_force, start
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import Actuation
+from pinfold.policies.start_cpus import list_displaced
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.devices.assigned import misaligned
 from pinfold.reconcile.observation import Observation
@@ -150,6 +153,8 @@ class Life(Model):
         self.in_shared_pool = {}
         self.preferences = {}
         self.tried = {}  # by pod: the inputs of its last trial on an empty node
+        self.start_random = Random(f"starts {seed}")
+        self.instances, self.first_cpus = {}, {}  # of the running containers, by pod and name
         self.state = State(EPOCH)
         self.restart()
 
@@ -229,7 +234,8 @@ class Life(Model):
             before = self.agent.state
             scope = self.tracker.select_pods_to_reconcile(self.managers, before, wanted)
             seen = Observation(wanted, now_seconds=self.now, devices=devices, paused=self.is_paused, scope=scope)
-            self.agent.reconcile(replace(seen, alive=frozenset((uid, "app") for uid in self.pods)))
+            alive = frozenset((uid, "app") for uid in self.pods)
+            self.agent.reconcile(replace(seen, alive=alive, instances=self.instances))
             self.agent.save_resize_results(Actuation())
             for uid, record in self.agent.state.pods.items():
                 if record.phase is PodPhase.ADMITTED:
@@ -254,6 +260,35 @@ class Life(Model):
         if self.state.pods:
             name = self.random.choice(list(self.state.pods))
             self.request(self.build(name, self.random.choice([2, 4, 6, 12]), 0.2))
+
+    def switch_kind_of_cpus(self) -> None:
+        """Resize the container `app` from a whole number of CPUs to a fraction, or back."""
+        pods = [record.pod for record in self.state.pods.values() if record.pod.resources is None]
+        if pods:
+            pod = self.pods[self.random.choice(pods).uid]
+            *others, main = pod.containers
+            cpus = self.cpus(4, 1 if whole_cpus(main.resources) else 0)
+            sizes = {**main.resources.limits, **amounts(f"cpu={cpus}")}
+            main = replace(main, resources=replace(main.resources, requests=sizes, limits=sizes))
+            self.request(replace(pod, containers=(*others, main)))
+
+    def start_containers(self) -> None:
+        """Start the new pods' containers, and restart a few others."""
+        intents = compute_cgroup_intents(self.agent.snapshot.enforcement_target)
+        instances, first_cpus = {}, {}
+        for uid, record in self.state.pods.items():
+            for container in lasting(record.pod):
+                key = uid, container.name
+                if key in self.instances and self.start_random.random() < 0.97:
+                    instances[key], first_cpus[key] = self.instances[key], self.first_cpus[key]
+                elif not record.degraded and self.state.grants.cpu.default:  # the others have a provisional cpuset
+                    instances[key] = (f"started at {self.now}",)
+                    first_cpus[key] = set(intents.of(ContainerCgroup(*key)).settings.cpus)
+        is_changed = instances != self.instances
+        self.instances, self.first_cpus = dict.fromkeys(self.instances, ()) | instances, first_cpus
+        if is_changed:
+            self.reconcile()
+        self.instances = instances
 
     def end(self) -> None:
         if self.pods:
@@ -324,6 +359,10 @@ class Life(Model):
                 assert ("stays degraded" in text) == bool(self.state.pods[uid].degraded)
         self.reconcile()
 
+    def power_off(self) -> None:
+        self.boots += 1
+        self.instances, self.first_cpus = {}, {}
+
     def restart(self) -> None:
         self.agent = StateManager(NoDisk(), self.build_rules(), decode(encode(self.state)), stored=True)
         self.tracker = UnchangedPodTracker()
@@ -333,7 +372,7 @@ class Life(Model):
         """A reboot replaces CPUs that are still offline, so it counts as unchanged only without those."""
         before = self.state
         if self.random.random() < 0.5 and before.grants.cpu.held <= self.managers.machine.topology.all:
-            self.boots += 1
+            self.power_off()
         self.restart()
         for uid in before.pods:
             assert FirstGrant.of(self.state.grants, uid) == FirstGrant.of(before.grants, uid), (
@@ -354,7 +393,7 @@ class Life(Model):
             self.hugepage_node = random.choice(self.nodes)
         self.config = replace(self.config, reserved_cpus=self.config.reserved_cpus & self.hardware.topology.all)
         self.offline, self.lost_memory = set(), {}
-        self.boots += 1
+        self.power_off()
         unmarked = [uid for uid in self.state.pods if not self.is_waiting(uid)]
         self.restart()
         for uid in unmarked:
@@ -374,6 +413,9 @@ class Life(Model):
         entries = self.state.grants.cpu.entries
         return [(uid, name) for uid, own in self.devices.items() for name in own if entries.get(uid, {}).get(name)]
 
+    def count_cores(self, cpus) -> int:
+        return len({cpu.core for cpu in self.managers.machine.topology.cpus if cpu.id in cpus})
+
     def whole_cores_in(self, cpus) -> set[int]:
         online = self.managers.machine.topology.cpus
         broken = {cpu.core for cpu in online if cpu.id not in cpus}
@@ -382,8 +424,11 @@ class Life(Model):
     @property
     def has_one_kind_of_room(self) -> bool:
         """Whether any free core of a NUMA node can go to any pod. Otherwise, counting the free CPUs does not show what fits."""
-        managers = self.managers
-        return not (managers.machine.topology.uneven_cores or self.config.isolated_cpus or managers.min_shared_cpus)
+        return self.has_one_kind_of_cpu and not self.managers.min_shared_cpus
+
+    @property
+    def has_one_kind_of_cpu(self) -> bool:
+        return not (self.managers.machine.topology.uneven_cores or self.config.isolated_cpus)
 
     def is_pod_level(self, uid) -> bool:
         return uid in self.state.grants.cpu.pod_entries or uid in self.state.grants.memory.pod_entries
@@ -539,7 +584,7 @@ class Life(Model):
         """Return the node after the other pods have ended; None if even an empty node could not run the pod properly."""
         empty, alone = self.fork(), self.fork()
         empty.pods = alone.pods = {uid: self.pods[uid] if self.source == "kubelet" else self.state.pods[uid].pod}
-        empty.state, empty.in_shared_pool = State(EPOCH), {}
+        empty.state, empty.in_shared_pool, empty.instances = State(EPOCH), {}, {}
         empty.restart()
         if uid not in empty.state.pods or empty.state.pods[uid].unplaced or empty.list_faults(uid, self.policy):
             return None
@@ -599,6 +644,74 @@ class Life(Model):
                     without_last_core = counts[node] - max(map(len, cores))
                     assert gpus[node], f"{uid} got remote CPUs"
                     assert without_last_core * gpus[other] <= counts[other] * gpus[node], f"{uid} is divided unevenly"
+
+    def list_without_first_cpus(self) -> set[tuple[str, str]]:
+        intents = compute_cgroup_intents(self.agent.snapshot.enforcement_target)
+        found = set()
+        for (uid, name), first in self.first_cpus.items():
+            if uid in self.state.pods:
+                wanted = intents.of(ContainerCgroup(uid, name))
+                # a container that lacks CPUs runs on the shared pool only for a while
+                if first.isdisjoint(wanted.own or wanted.settings.cpus or self.managers.machine.topology.all):
+                    found.add((uid, name))
+        return found
+
+    def check_first_cpus_are_kept(self, before) -> None:
+        saved = {
+            (uid, name): set(start.cpus)
+            for uid, record in self.state.pods.items()
+            for name, start in record.starts.items()
+        }
+        assert saved == {key: cpus for key, cpus in self.first_cpus.items() if key[0] in self.state.pods}
+        displaced = self.list_without_first_cpus()
+        assert displaced == set(list_displaced(self.managers, self.state)), "the wrong containers are warned"
+        old, new = before.state.grants.cpu, self.state.grants.cpu
+        changed = [uid for uid in self.state.pods if old.held_by(uid) != new.held_by(uid)]
+        if len(changed) != 1 or before.managers is not self.managers or not self.has_one_kind_of_cpu:
+            return  # pods that change together take each other's room
+        (uid,) = changed
+        entries = old.entries.get(uid, {}), new.entries.get(uid, {})
+        names = [each.name for each in self.state.pods[uid].pod.containers]
+        moved = [name for name in names if entries[0].get(name) != entries[1].get(name)]
+        if len(moved) != 1 or self.is_pod_level(uid) or before.is_pod_level(uid):
+            return  # so do the containers of a pod
+        had, has = (set(each.get(moved[0], ())) for each in entries)
+        free = set(new.default - self.config.reserved_cpus)
+        for (other, name), first in self.first_cpus.items():
+            left = first & set(new.default)
+            if name not in new.entries.get(other, {}) and self.count_cores(left) == 1:
+                free -= left  # another container would lose its last one instead
+        for key in displaced - before.list_without_first_cpus():
+            first = self.first_cpus[key]
+            if key != (uid, moved[0]):
+                given_up, gained = (has - had, first), (free, free)
+            elif len(has) < len(had):
+                given_up, gained = (has, has), (had - has, first)
+            else:
+                given_up, gained = (has - had, has), (free, first)
+            assert not self.list_caches(*given_up) & self.list_caches(*gained), f"{key} could have kept a first CPU"
+
+    def list_caches(self, cpus, wanted) -> set[tuple[int, int]]:
+        """Return the NUMA node and the uncore cache of each whole core in `cpus` that has one of the `wanted` CPUs."""
+        by_id = self.managers.machine.topology.by_id
+        return {(by_id[cpu].numa, by_id[cpu].uncore) for cpu in self.whole_cores_in(cpus) & wanted}
+
+    def check_first_cpus_cost_nothing(self, before) -> None:
+        """Repeat one pod's arrival or resize on a node on which no container has started."""
+        asked = [uid for uid, pod in self.pods.items() if pod is not before.pods.get(uid)]
+        if len(asked) != 1 or before.managers is not self.managers or any(map(before.is_waiting, before.state.pods)):
+            return  # a pod that waits would be served first, from other CPUs
+        twin = before.fork()
+        twin.pods, twin.instances = self.pods, dict.fromkeys(before.instances, ())
+        twin.reconcile()
+        (uid,) = asked
+        assert (uid in self.state.pods) == (uid in twin.state.pods)
+        if uid in self.state.pods and before.pods.keys() <= before.state.pods.keys():
+            assert self.is_waiting(uid) == twin.is_waiting(uid)
+            for now, usual in zip(self.units(uid), twin.units(uid), strict=True):
+                assert len(now.cpus) == len(usual.cpus)
+                assert len(self.numa_nodes(now.cpus)) <= len(self.numa_nodes(usual.cpus))
+                assert self.count_cores(now.cpus) <= self.count_cores(usual.cpus)
 
     def has_cause_for_mark(self, uid) -> bool:
         # A pod stays bound to the NUMA nodes of its admission, even if the policy would now accept more.
@@ -864,18 +977,31 @@ STEPS = {
 }
 
 
-def live(seed, captured, kind=Life, **options) -> None:
+# Pods often pass through a fraction of a CPU, while others come and go.
+FRACTION_STEPS = {
+    Life.arrive: 3,
+    Life.resize: 2,
+    Life.switch_kind_of_cpus: 6,
+    Life.end: 3,
+    Life.restart_unchanged: 1,
+}
+
+
+def live(seed, captured, kind=Life, steps=STEPS, **options) -> None:
     life = kind(seed, captured, **options)
     print(life.label)
-    for step in [Life.arrive] * 4 + life.random.choices(list(STEPS), STEPS.values(), k=24):
+    for step in [Life.arrive] * 4 + life.random.choices(list(steps), steps.values(), k=24):
         print(step.__name__)
-        state, managers = life.state, life.managers
+        life.start_containers()
+        state, managers, before = life.state, life.managers, life.fork()
         step(life)
         if life.state is state and life.managers is managers:
             continue  # already checked
         life.check_marks()
         life.check_gpus_have_cpus()
         life.check_new_cpus_follow_gpus(state.grants)
+        life.check_first_cpus_are_kept(before)
+        life.check_first_cpus_cost_nothing(before)
         life.check_views()
         life.check_free_room_is_used()
         life.check_marks_disappear()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.machines import EVERY, UNUSUAL
-from tests.reconcile.lifetime_model import GPULife, live
+from tests.reconcile.lifetime_model import FRACTION_STEPS, GPULife, live
 
 
 @pytest.mark.parametrize(
@@ -47,3 +47,18 @@ def test_rare_histories_keep_the_rules(seed) -> None:
 def test_pods_with_several_gpus_keep_the_rules(seeds) -> None:
     for seed in seeds:
         live(seed, (), GPULife)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "captured"),
+    [
+        pytest.param(range(3), (), id="quick"),
+        pytest.param(range(3, 40), (), id="long", marks=pytest.mark.long),
+        pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
+        pytest.param(range(2000), (), id="exhaustive", marks=pytest.mark.exhaustive),
+        pytest.param(range(200), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_containers_keep_a_first_cpu_through_fractions(seeds, captured) -> None:
+    for seed in seeds:
+        live(seed, captured, steps=FRACTION_STEPS)

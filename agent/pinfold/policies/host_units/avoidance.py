@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from pinfold.model.cpuset import CPUSet, union
+from pinfold.model.cpuset import CPUSet, NodeMask, union
 from pinfold.model.state import CPUState, Grants, nodes_of
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
 from pinfold.policies.cpumanager.growth import grow
@@ -41,6 +41,12 @@ class _Allocation(Protocol):
 
 
 _Result = TypeVar("_Result", bound=_Allocation)
+
+
+class _Alignment(NamedTuple):
+    nodes: NodeMask
+    isolated_cpus: int
+    spread: tuple[int, ...]  # measures that must not grow
 
 
 def with_confined_cpus(managers: Managers, confinements: Iterable[Confinement]) -> Managers:
@@ -239,38 +245,36 @@ class _Search(Generic[_Result]):
         return result, replace(result.grants, cpu=CPUState(after.default | shared, after.entries, pod_entries))
 
     def _is_as_aligned(self, result: _Result) -> bool:
-        usual, other = (dict(self._measure_alignment(each)) for each in (self.usual, result))
-        return usual.keys() == other.keys() and all(
-            kind == other[name][0] and all(new <= old for old, new in zip(spread, other[name][1], strict=True))
-            for name, (kind, spread) in usual.items()
-        )
+        usual, other = self._measure_alignment(self.usual), self._measure_alignment(result)
+        if usual.keys() != other.keys():
+            return False
+        for name, old in usual.items():
+            new = other[name]
+            # Another group of several NUMA nodes may be further apart.
+            may_move = not self.has_devices and new.nodes.bit_count() == 1
+            if (new.nodes != old.nodes and not may_move) or new.isolated_cpus != old.isolated_cpus:
+                return False
+            if any(now > before for before, now in zip(old.spread, new.spread, strict=True)):
+                return False
+        return True
 
-    def _measure_alignment(self, result: _Result) -> Iterator[tuple[str, tuple[tuple[int, ...], tuple[int, ...]]]]:
-        """Yield two tuples for each container, and for the pod (""): what must not change, and what must not grow."""
+    def _measure_alignment(self, result: _Result) -> dict[str, _Alignment]:
+        """Return the alignment of each container, and of the pod ("")."""
         topology, options, grants = self.manager.topology, self.manager.options, result.grants
         memory = {**grants.memory.entries.get(self.uid, {}), "": grants.memory.pod_entries.get(self.uid, ())}
         cpusets = {**grants.cpu.entries.get(self.uid, {}), "": grants.cpu.held_by(self.uid)}
+        alignments = {}
         for name in {*cpusets, *memory}:
             cpus, memory_nodes = cpusets.get(name, CPUSet()), nodes_of(memory.get(name, ()))
-            nodes, hint = numa_nodes_of(topology, cpus) or 0, result.affinities.get(name)
+            hint = result.affinities.get(name)
             sockets, caches, cores = (
                 sum(bool(mask & cpus.mask) for mask in masks.values())
                 for masks in (topology.socket_masks, topology.uncore_masks, topology.core_masks)
             )
-            # Another group of several NUMA nodes may be further apart.
-            fixed_nodes = nodes if self.has_devices or nodes.bit_count() > 1 else 0
+            if options.distribute_across_cores:
+                cores = -cores
             remote = cpus - cpus_of_numa_nodes(self.manager, memory_nodes) if memory_nodes else CPUSet()
-            yield (
-                name,
-                (
-                    (fixed_nodes, len(cpus & self.manager.isolated)),
-                    (
-                        sockets,
-                        caches,
-                        -cores if options.distribute_across_cores else cores,
-                        len(remote),
-                        memory_nodes.bit_count(),
-                        hint is not None and not hint.preferred,
-                    ),
-                ),
-            )
+            is_unpreferred = hint is not None and not hint.preferred
+            spread = (sockets, caches, cores, len(remote), memory_nodes.bit_count(), is_unpreferred)
+            alignments[name] = _Alignment(numa_nodes_of(topology, cpus) or 0, len(cpus & self.manager.isolated), spread)
+        return alignments

@@ -155,8 +155,6 @@ class Observation:
     # containers with running tasks; required only for pods that are deleted or replaced, have lost their CPUs,
     # or are standalone and hold more than their peak request
     alive: frozenset[ContainerKey] = frozenset()
-    # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
-    instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
     fresh_uids: Sequence[str] = ()  # random UIDs, one for each pod that has none
     now_seconds: float = 0.0  # Unix time
     hugepages: FreeHugepages | None = None  # the hugepages that are actually free; None if not read
@@ -176,6 +174,8 @@ class Observation:
     deleted: tuple[str, ...] = ()
     # by UID: the resources, such as "memory", that a `pinfold pin` was given which is waiting for this reconciliation
     given_to_pin: Mapping[str, Collection[str]] = field(default_factory=dict)
+    # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
+    instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """An agent whose pod `db` waits for a resize from 4 to 8 CPUs."""
-    with running(tmp_path_factory.mktemp("node"), resize={"exclusive": True}) as agent:
+    with running(tmp_path_factory.mktemp("node")) as agent:
         for name, cpu in (("db", "4"), ("batch", "24"), ("idle", "")):
             agent.manifest(name, pod_text(name, cpu))
             agent.until_pod(name)

@@ -45,7 +45,7 @@ def test_every_view_states_a_verdict_once_and_in_cpus(tmp_path: Path, capsys: py
     objects.write_text(yaml.safe_dump(clusters.queue("team", cpu_limit=4000)))
     port = reserve_port()
     queues = {"enabled": True, "objects": [str(objects)], "api": {"port": 0}}
-    with running(tmp_path, queues=queues, http={"port": port}, resize={"exclusive": True}) as agent:
+    with running(tmp_path, queues=queues, http={"port": port}) as agent:
         agent.manifest("db", queued_pod_text("db", "2", "team"))
         agent.manifest("web", pod_text("web", "2"))
         agent.until(lambda status: len(status["pods"]) == 2)

@@ -140,7 +140,6 @@ class Simulation:
         self.config = {
             "cpuManagerPolicy": "static",
             "reservedSystemCPUs": str(min(self.online)),
-            "resize": {"exclusive": True},
             "node": {"root": str(folder / "root")},
             "sources": {"manifests": {"path": str(folder / "manifests"), "periodSeconds": 0.000001}},
             "enforcement": {"periodSeconds": 3600.0},

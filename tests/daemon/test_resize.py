@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 
 from tests.harness.agents import Agent, pod_text, running
-
-EXCLUSIVE: dict[str, Any] = {"resize": {"exclusive": True}}
 
 
 def sized_manifest(name: str, requests: dict[str, str], limits: dict[str, str]) -> str:
@@ -24,8 +21,8 @@ def resize_status(agent: Agent, name: str) -> tuple[str, str]:
     return pod["resize"], pod["resizeMessage"]
 
 
-def test_resize_of_pinned_pod_is_infeasible_until_exclusive_resize_is_enabled(tmp_path: Path) -> None:
-    with running(tmp_path) as agent:
+def test_resize_of_pinned_pod_is_infeasible_while_exclusive_resize_is_disabled(tmp_path: Path) -> None:
+    with running(tmp_path, resize={"exclusive": False}) as agent:
         agent.manifest("db", pod_text("db", "2"))
         uid = agent.until_pod("db")["pods"][0]["uid"]
         agent.manifest("db", pod_text("db", "4"))
@@ -37,7 +34,7 @@ def test_resize_of_pinned_pod_is_infeasible_until_exclusive_resize_is_enabled(tm
             "infeasible",
             'Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static"',
         )
-        agent.config = {**agent.config, **EXCLUSIVE}
+        agent.config = {**agent.config, "resize": {}}
         agent.write_config()
         agent.hang_up()
         agent.until(lambda status: status["pods"][0]["resize"] == "none")
@@ -47,23 +44,20 @@ def test_resize_of_pinned_pod_is_infeasible_until_exclusive_resize_is_enabled(tm
 
 @pytest.mark.long(light=True)
 def test_originally_allocated_cpus_are_preserved_across_resizes_and_restarts(tmp_path: Path) -> None:
-    with running(tmp_path, **EXCLUSIVE) as agent:
+    with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.until_pod("db")
-        for cpus, expected in (("6", "1-3,17-19"), ("4", "1-2,17-18"), ("2", "1,17")):
+        for cpus, expected in (("6", "1-3,17-19"), ("4", "1-2,17-18"), ("2", "1,17"), ("1", "1")):
             agent.manifest("db", pod_text("db", cpus))
             agent.until(lambda status, expected=expected: agent.cpus() == {"db": expected})  # type: ignore[misc]
             agent.kill()
             agent.start()
             assert agent.cpus() == {"db": expected}
-        agent.manifest("db", pod_text("db", "1"))
-        agent.until(lambda status: status["pods"][0]["resize"] == "infeasible")
-        assert agent.cpus() == {"db": "1,17"}
         agent.until_logged("resize-completed")
 
 
 def test_deferred_resize_survives_restart_and_is_retried(tmp_path: Path) -> None:
-    with running(tmp_path, **EXCLUSIVE) as agent:
+    with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "16"))
         agent.until_pod("a")
         agent.manifest("b", pod_text("b", "12"))

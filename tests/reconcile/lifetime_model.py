@@ -65,8 +65,8 @@ POLICIES = ["none", "best-effort", "restricted", "single-numa-node"]
 OPTIONS = ["strict-cpu-reservation", "distribute-cpus-across-numa", "prefer-align-cpus-by-uncorecache"]
 RESTRICTED, SINGLE = 2, 3
 RESIZE_MARKS = ("ResizeDoesNotFit", "PinsKept")
-# Without a kubelet, pinfold also applies the limits of KEP-5554, and the node's allocatable resources.
-STANDALONE_LIMITS = ("below_first_admission", "exclusiveness_changed", "insufficient_node_allocatable")
+# Without a kubelet, pinfold keeps each container's kind of CPUs, and applies the node's allocatable resources.
+STANDALONE_LIMITS = ("exclusiveness_changed", "insufficient_node_allocatable")
 
 
 class NoDisk:
@@ -749,21 +749,9 @@ class Life(Model):
         # A resize only adds or removes cores. If they differ in size, some sizes need an exchange.
         is_split = "SMT Alignment Error" in (record.degraded or record.resize).message
         needs_other_cores = is_split and self.managers.machine.topology.uneven_cores
-        is_limited = record.resize.reason in STANDALONE_LIMITS or (is_split and self.is_below_initial_cores(pod))
-        if not is_limited and not needs_other_cores:
+        if record.resize.reason not in STANDALONE_LIMITS and not needs_other_cores:
             assert not alone.is_waiting(uid), f"{uid} cannot take a size that would be admitted on its NUMA nodes"
         alone.check_marks()
-
-    def is_below_initial_cores(self, pod) -> bool:
-        """A standalone pod keeps its initial CPUs (KEP-5554). After a reboot, they can be threads of more cores."""
-        if self.source == "kubelet":
-            return False
-        first, topology = self.state.pods[pod.uid].first, self.managers.machine.topology
-        if first.pod_cpus:
-            units = [(first.pod_cpus, pod.resources)]
-        else:
-            units = [(first.cpus.get(each.name, CPUSet()), each.resources) for each in lasting(pod)]
-        return any(whole_cpus(resources) < len(topology.whole_cores_of(cpus)) for cpus, resources in units)
 
     def is_admitted_in_place(self, pod) -> bool:
         """Return whether a new pod of this size would get the running pod's NUMA nodes, if only those were free."""

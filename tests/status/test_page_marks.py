@@ -25,7 +25,7 @@ def test_page_marks_idle_siblings_and_cpus_of_a_resize_and_links_to_the_queue_pa
     ports = reserve_port(), reserve_port()
     node_page, queue_page = (f"http://127.0.0.1:{port}/" for port in ports)
     queues = {"enabled": True, "api": {"port": ports[1]}}
-    with running(tmp_path, http={"port": ports[0]}, queues=queues, resize={"exclusive": True}) as agent:
+    with running(tmp_path, http={"port": ports[0]}, queues=queues) as agent:
         annotation = "metadata:\n  annotations: {pinfold.dev/cpu-preferences: one-thread-per-core}"
         agent.manifest("batch", pod_text("batch", "24").replace("metadata:", annotation))
         agent.manifest("db", pod_text("db", "4"))

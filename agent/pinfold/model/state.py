@@ -241,7 +241,7 @@ def _update_original_memory(original: Blocks, current: Blocks) -> Blocks:
 class FirstGrant:
     """The CPUs and memory that a pod was allocated when it was first admitted (the "original" sets of KEP-5554).
 
-    A resize never releases these original resources.
+    A decrease prefers them. `PodRecord.starts` has what a running program knows.
     """
 
     # cpus, memory: by container

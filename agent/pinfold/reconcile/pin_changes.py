@@ -30,7 +30,7 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.resize.decide import ResizeResult, check_resize
-from pinfold.policies.resize.pinned import ResizeRejectionError, check_pin_resize
+from pinfold.policies.resize.pinned import ResizeRejectionError, check_cpu_counts
 from pinfold.policies.resize.state import answered, edited, same_sizes
 from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
@@ -169,7 +169,7 @@ def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> Res
         is_lacking = lacks_exclusive_cpus(run.managers, grants, record)
         try:
             if not is_lacking and not leaves_shared_pool(run.managers, grants, record, pod):
-                check_pin_resize(run.managers, grants, record.first, record.pod, pod)
+                check_cpu_counts(run.managers, grants, record.pod, pod)
         except ResizeRejectionError as rejection:
             return ResizeResult(
                 ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=advise_on_rejected_resize(pod)

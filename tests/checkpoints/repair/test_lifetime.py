@@ -258,12 +258,12 @@ def test_offline_cpu_of_a_finished_init_container_is_released(node):
     assert node.show("db") == ("1,3", [0], None)
 
 
-def test_initial_allocation_stays_the_minimum_after_a_change_of_the_scope(node):
+def test_manifest_pod_shrinks_below_its_first_size_after_a_change_of_the_scope(node):
     node.source = "manifests"
     node.run(with_budget("cpu=4500m memory=4Gi", guaranteed("3")))
     node.configure(topology_scope="pod")
     node.run(with_budget("cpu=4500m memory=4Gi", guaranteed("1")))
-    assert node.state.pods["db"].resize.reason == "below_first_admission"
+    assert (str(node.state.grants.cpu.held_by("db")), node.state.pods["db"].resize.desired) == ("1", None)
 
 
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])

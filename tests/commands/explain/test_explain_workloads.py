@@ -31,7 +31,7 @@ def chart(*documents: object) -> str:
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    with running(tmp_path_factory.mktemp("workloads")) as agent:
+    with running(tmp_path_factory.mktemp("workloads"), resize={"exclusive": False}) as agent:
         agent.manifest("web", pod_text("web", "2"))
         agent.until_pod("web")
         yield agent

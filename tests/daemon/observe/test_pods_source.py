@@ -48,7 +48,7 @@ def until_cpus(agent: Agent, **wanted: int) -> dict[str, str]:
 @pytest.fixture
 def agent_config(tmp_path: Path) -> dict[str, Any]:
     sources = {"manifests": None, "pods": {"socket": str(tmp_path / "pods.sock")}}
-    return {"sources": sources, "resize": {"exclusive": True}}
+    return {"sources": sources}
 
 
 def test_pods_are_admitted_resized_and_released_from_kubelet_events(

@@ -61,7 +61,7 @@ class Reader:
 
 @pytest.mark.long(light=True)
 def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
-    with running(tmp_path, **spool_config(tmp_path), resize={"exclusive": True}) as agent:
+    with running(tmp_path, **spool_config(tmp_path)) as agent:
         reader = Reader(tmp_path / "spool")
         agent.manifest("db", pod_text("db", "2"))
         reader.until({"db": 2.0})

@@ -24,8 +24,7 @@ pytestmark = [pytest.mark.long, WITHOUT_INSTALLED_AGENT]
 def test_deferred_resize_reaches_the_queue_and_the_schedulers_program(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     (start,) = bash_blocks("occupancy.md", "1. Start an agent")
-    configure, resize, add_queue, *queue_checks = local_blocks("occupancy.md")
-    reader.follow([configure])
+    resize, add_queue, *queue_checks = local_blocks("occupancy.md")
     with reader.agent(start):
         reader.follow([resize])
         with reader.program("occupancy.md") as (output, shown):

@@ -37,7 +37,7 @@ def test_each_symptom_is_diagnosed_as_the_guide_shows(tmp_path: Path) -> None:
         (tmp_path / f"try/manifests/{name}.yaml").write_text(pod_text(name, cpu))
         reader.follow([replace(step, text=f"sleep 2\n{step.text}")])
 
-    with reader.agent(f"{start} --set resize.exclusive=true"):
+    with reader.agent(start):
         (tmp_path / "try/manifests/db.yaml").write_text(pod_text("db", "4"))
         assert reader.shell.run(UNTIL_ADMITTED).returncode == 0
         diagnose("batch", "30", no_start)

@@ -56,7 +56,7 @@ def test_fewer_neighbors_are_tried_when_many_resizes_wait(tmp_path, waiting, nei
 @pytest.mark.long(light=True)
 @pytest.mark.parametrize(("batch", "is_advised"), [("10", False), ("17", True)])
 def test_recreating_is_not_advised_if_a_rejected_pod_would_take_the_room(tmp_path, capsys, batch, is_advised):
-    config = {"topologyManagerPolicy": "single-numa-node", "reservedSystemCPUs": "0,16", "resize": {"exclusive": True}}
+    config = {"topologyManagerPolicy": "single-numa-node", "reservedSystemCPUs": "0,16"}
     with running(tmp_path, **config) as agent:
         for name, cpus in ("db", "8"), ("web", "6"), ("cache", "6"), ("db", "10"), ("batch", batch):
             agent.manifest(name, pod_text(name, cpus))

@@ -1,4 +1,4 @@
-"""Tests of the minimum that a pinned pod keeps in a resize, and of feasibility on an otherwise empty node."""
+"""Tests of the sizes that a manifest pod cannot take, and of feasibility on an otherwise empty node."""
 
 from __future__ import annotations
 
@@ -35,80 +35,58 @@ def resize_rejection(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -
 
 
 @pytest.mark.parametrize(
-    ("config", "old", "new", "message", "hint"),
+    ("config", "old", "new"),
     [
         pytest.param(
             {},
             named("p", guaranteed("4")),
             named("p", guaranteed("2")),
-            'container "app" cannot shrink to 2 CPUs, below its initial allocation of 4',
-            "request at least 4 CPUs",
             id="CPUs",
         ),
         pytest.param(
             POD_LEVEL,
             named("p", guaranteed("4")),
             named("p", guaranteed("2")),
-            'container "app" cannot shrink to 2 CPUs, below its initial allocation of 4',
-            "request at least 4 CPUs",
             id="CPUs in pod scope",
         ),
         pytest.param(
             BOTH,
             named("p", guaranteed("1", "4Gi")),
             named("p", guaranteed("1", "2Gi")),
-            'container "app" cannot shrink to 2147483648 bytes of memory, below its initial allocation of 4294967296',
-            "request at least 4294967296 bytes",
             id="memory",
         ),
         pytest.param(
             POD_LEVEL,
             pod_with_pod_level_resources("6"),
             pod_with_pod_level_resources("4"),
-            "pod p cannot shrink to 4 CPUs, below its initial allocation of 6",
-            "request at least 6 CPUs",
             id="CPUs of a pod-level allocation",
         ),
         pytest.param(
             POD_LEVEL,
             pod_with_pod_level_resources("6"),
             pod_with_pod_level_resources("6", "6Gi"),
-            "pod p cannot shrink to 6442450944 bytes of memory, below its initial allocation of 8589934592",
-            "request at least 8589934592 bytes",
             id="memory of a pod-level allocation",
         ),
         pytest.param(
             POD_LEVEL,
             pod_with_pod_level_resources("6"),
             pod_with_pod_level_resources("6", main="1"),
-            'container "main" cannot shrink to 1 CPU, below its initial allocation of 2',
-            "request at least 2 CPUs",
             id="CPUs of a slice",
         ),
         pytest.param(
             POD_LEVEL,
             pod_with_pod_level_resources("6"),
             pod_with_pod_level_resources("6", main_memory="1Gi"),
-            'container "main" cannot shrink to 1073741824 bytes of memory, below its initial allocation of 2147483648',
-            "request at least 2147483648 bytes",
             id="memory of a slice",
-        ),
-        pytest.param(
-            {**POD_LEVEL, "cpu_policy": "none"},
-            pod_with_pod_level_resources("6"),
-            replace(pod_with_pod_level_resources("6"), containers=(app(name="main"), app(name="side"))),
-            'container "main" cannot shrink to 0 bytes of memory, below its initial allocation of 2147483648',
-            "request at least 2147483648 bytes",
-            id="a slice's memory request is removed",
         ),
     ],
 )
-def test_scale_down_is_infeasible_when_initial_allocation_is_unknown(
-    config: dict[str, Any], old: Pod, new: Pod, message: str, hint: str
+def test_pod_that_shrinks_below_its_first_size_has_what_a_new_pod_would(
+    config: dict[str, Any], old: Pod, new: Pod
 ) -> None:
-    refused = resize_rejection(config, old, new)
-    assert str(refused).startswith(f"Resize is infeasible: {message}")
-    assert (refused.never, refused.reason, refused.hint) == (True, "below_first_admission", hint)
+    managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **config)
+    grants = admitted(managers, old)
+    assert resize_pinned(managers, grants, FirstGrant.of(grants, "p"), old, new).grants == admitted(managers, new)
 
 
 @pytest.mark.parametrize(

@@ -121,32 +121,29 @@ SCOPES = pytest.mark.parametrize(
 @pytest.mark.parametrize(
     ("new", "cpus"),
     [
+        pytest.param(pod_with_pod_level_resources("3"), "p/app=1-2 p/side=3 p=1-3 shared=0,4-15", id="fewer CPUs"),
+        pytest.param(
+            pod_with_pod_level_resources(memory="3Gi"), "p/app=1-2 p/side=3-4 p=1-4 shared=0,5-15", id="less memory"
+        ),
         pytest.param(pod_with_pod_level_resources("6"), "p/app=1-2 p/side=3-6 p=1-6 shared=0,7-15", id="more CPUs"),
         pytest.param(
             pod_with_pod_level_resources(memory="6Gi"), "p/app=1-2 p/side=3-4 p=1-4 shared=0,5-15", id="more memory"
         ),
     ],
 )
-def test_pod_level_allocation_can_grow_after_topology_scope_changes(after: dict[str, Any], new: Pod, cpus: str) -> None:
+def test_pod_level_allocation_is_resized_after_topology_scope_changes(
+    after: dict[str, Any], new: Pod, cpus: str
+) -> None:
     _, got = resize_after_config_change({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_with_pod_level_resources(), new)
     assert cpus_of(got) == cpus
 
 
 @SCOPES
-@pytest.mark.parametrize(
-    ("new", "reason"),
-    [
-        pytest.param(pod_with_pod_level_resources("3"), "below_first_admission", id="fewer CPUs"),
-        pytest.param(pod_with_pod_level_resources("3500m"), "exclusiveness_changed", id="a fraction"),
-        pytest.param(pod_with_pod_level_resources(memory="3Gi"), "below_first_admission", id="less memory"),
-    ],
-)
-def test_pod_level_allocation_keeps_initial_size_after_scope_change(
-    after: dict[str, Any], new: Pod, reason: str
-) -> None:
+def test_pod_level_allocation_stays_exclusive_after_scope_change(after: dict[str, Any]) -> None:
+    new = pod_with_pod_level_resources("3500m")
     with pytest.raises(ResizeRejectionError) as caught:
         resize_after_config_change({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_with_pod_level_resources(), new)
-    assert (caught.value.reason, caught.value.never) == (reason, True)
+    assert (caught.value.reason, caught.value.never) == ("exclusiveness_changed", True)
 
 
 CONTAINER_SCOPE = {**POD_SCOPE, "topology_scope": "container"}

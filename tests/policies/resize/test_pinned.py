@@ -75,18 +75,13 @@ def test_scale_up_skips_cpus_of_other_pods() -> None:
     assert cpus_of(node.state.grants) == "a/app=1-2,5-6 b/app=3-4 shared=0,7"
 
 
-def test_resize_below_initial_allocation_is_infeasible() -> None:
+def test_manifest_pod_shrinks_below_its_first_size() -> None:
     node = exclusive_node(regular(8))
     pod = named("p", guaranteed("2"))
     node.want(pod)
     node.want(sizes(pod, cpu(4)))
     node.want(sizes(pod, cpu(1)))
-    resize = node.record("p").resize
-    assert (resize.state, resize.reason) == (ResizeState.INFEASIBLE, "below_first_admission")
-    assert resize.message == (
-        'Resize is infeasible: container "app" cannot shrink to 1 CPU, below its initial allocation of 2 (CPUs 1-2)'
-    )
-    assert node.cpus("p") == "1-4"
+    assert (node.cpus("p"), str(node.record("p").first.cpus["app"])) == ("1", "1")
 
 
 @pytest.mark.parametrize(
@@ -217,12 +212,12 @@ def test_memory_increase_is_deferred_while_numa_node_is_full() -> None:
     assert memory_of(node.state.grants, "p") == "app=10@0"
 
 
-def test_memory_resize_below_initial_allocation_is_infeasible() -> None:
+def test_memory_of_a_manifest_pod_shrinks_below_its_first_size() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static")
     pod = named("p", guaranteed("1", "4Gi"))
     node.want(pod)
     node.want(sizes(pod, cpu(1, "2Gi")))
-    assert node.record("p").resize.reason == "below_first_admission"
+    assert [block.size for block in node.state.grants.memory.entries["p"]["app"]] == [2 << 30]
 
 
 def test_memory_resize_excludes_removed_numa_node() -> None:
@@ -337,14 +332,13 @@ def test_memory_expands_to_the_nearest_numa_node_with_or_without_the_option() ->
 # --- initial allocation -------------------------------------------------------------------------------------------------
 
 
-def test_pod_cannot_shrink_when_initial_allocation_is_unknown() -> None:
+def test_pod_is_resized_when_initial_allocation_is_unknown() -> None:
     """A state imported from kubelet checkpoints does not record the initial allocation."""
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
     grants = admitted(managers, pod)
-    with pytest.raises(ResizeRejectionError, match="below its initial allocation of 4") as caught:
-        resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(2)))
-    assert caught.value.never
+    shrunk = resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(2))).grants
+    assert str(shrunk.cpu.entries["p"]["app"]) == "1-2"
     grown = resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(6))).grants
     assert str(grown.cpu.entries["p"]["app"]) == "1-6"
 

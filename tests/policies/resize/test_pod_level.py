@@ -38,7 +38,7 @@ def test_pod_level_allocation_is_resized_with_its_exclusive_containers() -> None
     node.want(pod_with_pod_level_resources(4, 2))
     assert cpus_of(node.state.grants) == first
     node.want(pod_with_pod_level_resources(3, 2))
-    assert node.record("b").resize.reason == "below_first_admission"
+    assert cpus_of(node.state.grants) == "b/main=1-2 b/side=3 b=1-3 shared=0,4-7"
 
 
 def test_upsize_is_infeasible_if_it_empties_the_pod_shared_pool() -> None:
@@ -153,8 +153,8 @@ Z = named("y", guaranteed("3"))
                 pod_with_two_exclusive_containers(6, 1, 4),
             ],
             "b/one=1,4-5,9 b/two=2-3,10-12 b/side=13-14 y/app=6-8 b=1-5,9-14",
-            "b/one=1 b/two=2-5 b/side=9 y/app=6-8 b=1-5,9",
-            id="the initial allocation takes precedence over slices",
+            "b/one=1 b/two=2-3,10-11 b/side=4 y/app=6-8 b=1-4,10-11",
+            id="a slice that keeps its size takes precedence over the initial allocation",
         ),
         pytest.param(
             2,
@@ -319,14 +319,8 @@ def test_resize_does_not_restore_memory_of_terminated_init_container() -> None:
     assert memory_of(node.state.grants, "b") == "app=3@0 side=4@0"
 
 
-@pytest.mark.parametrize(
-    ("pod", "reason"),
-    [
-        pytest.param(memory_pod("5Gi"), "below_first_admission", id="below the initial allocation"),
-        pytest.param(sizes(memory_pod("6Gi"), cpu(1, "6Gi")), "EmptyPodSharedPoolError", id="empty pod shared pool"),
-    ],
-)
-def test_invalid_pod_level_memory_resizes_are_rejected(pod: Pod, reason: str) -> None:
+def test_resize_that_leaves_no_memory_for_the_pod_shared_pool_is_rejected() -> None:
+    pod, reason = sizes(memory_pod("6Gi"), cpu(1, "6Gi")), "EmptyPodSharedPoolError"
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod", memory_policy="Static")
     node.want(memory_pod("6Gi"))
     before = node.state.grants

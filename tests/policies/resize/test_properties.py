@@ -96,26 +96,14 @@ def test_resize_never_double_allocates_or_takes_cpus_of_other_pods(history: Any)
 
 
 @given_history
-def test_initial_allocation_is_never_taken_away(history: Any) -> None:
-    managers, states = history
-    for grants, running, _ in states:
-        for uid, one in running.items():
-            asked = exclusive_requests(one.pod, managers.gates)
-            init = list_init_containers(one.pod)  # they keep only what the other containers do not provide
-            for name, cpus in one.first.cpus.items():
-                if name in asked.cpus and name not in init:
-                    assert cpus <= grants.cpu.entries[uid][name]
-            if one.first.pod_cpus is not None:
-                assert one.first.pod_cpus <= grants.cpu.pod_entries[uid]
-            for first, held in [
-                *((blocks, grants.memory.entries[uid][name]) for name, blocks in one.first.memory.items()
-                  if uid not in grants.memory.pod_entries and name not in init),
-                *([(one.first.pod_memory, grants.memory.pod_entries[uid])] if one.first.pod_memory is not None else []),
-            ]:  # fmt: skip
-                for block in first:
-                    now = next(each for each in held if each.type == block.type)
-                    assert now.size >= block.size
-                    assert not block.nodes & ~now.nodes
+def test_container_that_does_not_shrink_keeps_its_cpus(history: Any) -> None:
+    _, states = history
+    for (before, _, _), (grants, running, uid) in itertools.pairwise(states):
+        if uid in grants.cpu.pod_entries:
+            continue  # its slices can move if they no longer fit
+        for name, cpus in without_keys(before.cpu.entries.get(uid, {}), list_init_containers(running[uid].pod)).items():
+            now = grants.cpu.entries[uid][name]
+            assert cpus <= now or len(now) < len(cpus)
 
 
 @given_history

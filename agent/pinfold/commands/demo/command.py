@@ -220,7 +220,6 @@ def _run_demo_on_sample_machine(directory: Path) -> None:
         "topologyManagerPolicy": "single-numa-node",
         "topologyManagerScope": "pod",
         "enforcement": {"backend": "none"},
-        "resize": {"exclusive": True},
         "queues": {
             "enabled": True,
             "objects": [str(directory / "queues.yaml")],

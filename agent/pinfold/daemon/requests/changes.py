@@ -211,6 +211,7 @@ class ControlMethods:
         own = self.state_manager.directory.resolve()
         if Path(directory) != own:
             return {"directory": str(own), "steps": None}
+        self.reconcile(resync=True)  # the plan depends on which containers have started
         self.features.before_allocation()
         abandoned = self._find_abandoned_pins()
         if not apply:

@@ -34,7 +34,7 @@ Rules and their sources (kubelet cm/cpumanager, KEP-3570):
 * If the cores differ in size, the kubelet's order can split a core although whole cores would do. Admission and resize
   then repeat the whole pod with `CPUManager.searches_cores`. A pod that fits in the kubelet's order is not affected.
 * Cores, sockets and caches are sized by their actual CPUs. The kubelet uses averages (kubernetes/kubernetes#140495).
-* A resize keeps the CPUs of the initial allocation (KEP-5554).
+* A decrease prefers the CPUs of the initial allocation.
 
 To add an option:
 

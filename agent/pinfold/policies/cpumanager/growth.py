@@ -1,6 +1,6 @@
 """Resizes a set of exclusive CPUs: `grow` adds CPUs, and `shrink` removes some.
 
-Scaling up keeps all current CPUs, and scaling down keeps the initial allocation (KEP-5554). New CPUs are chosen
+Scaling up keeps all current CPUs, and scaling down prefers the initial allocation. New CPUs are chosen
 by the admission rules, which gives the best alignment possible without moving the container.
 """
 
@@ -86,12 +86,12 @@ def _choose_enlarged_cpuset(
 
 
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int, *, preferred: Sequence[CPUSet] = ()) -> CPUSet:
-    """Shrink a cpuset to `total` CPUs, keeping the CPUs of its initial allocation.
+    """Shrink a cpuset to `total` CPUs, keeping the CPUs `first`.
 
-    Among the other CPUs, the preferred ones are kept first, and then those on the NUMA nodes of the initial allocation.
+    Among the other CPUs, the preferred ones are kept first, and then those on the NUMA nodes of `first`.
 
     held: the current cpuset.
-    first: the CPUs of the initial allocation. CPUs that have gone offline are ignored.
+    first: the CPUs that must be kept. CPUs that have gone offline are ignored.
     preferred: sets of CPUs, best first.
     """
     if total >= len(held):

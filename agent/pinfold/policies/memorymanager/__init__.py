@@ -29,7 +29,7 @@ Rules and their sources (kubelet cm/memorymanager/policy_static.go, KEP-1769):
 * A node serves either single-node blocks or the blocks of one group of nodes, until the last block is released.
 * Later containers reuse the memory of a terminated init container, on the same nodes.
 * If the merged hint has too little memory, it is extended to more nodes, but never from preferred to non-preferred.
-* A resize keeps the nodes and bytes of the initial allocation (KEP-5554).
+* A decrease returns to the NUMA nodes of the initial allocation.
 
 Example: two nodes with 8 GiB each, of which 1 GiB of node 0 is reserved. One pod has 4 GiB, the next one 10 GiB:
 

@@ -1,6 +1,6 @@
 """Resizes a memory allocation, on its current NUMA nodes if possible and on additional nodes otherwise.
 
-The bytes and nodes of the initial allocation are never removed (KEP-5554). Everything else follows the admission
+A decrease returns to the nodes of the initial allocation if it can. Everything else follows the admission
 rules for free memory, node groups and hint extension (kubelet cm/memorymanager/policy_static.go).
 
 A container with a NIC grows from 8 to 36 CPUs, and its memory follows them onto a second NUMA node. Back at 8 CPUs, the

@@ -1,9 +1,8 @@
 """Decides whether a running pod can be resized, with the kubelet's checks and retry order (KEP-1287).
 
 A resize is allocated (`ResizeState.IN_PROGRESS` until it is applied), Deferred (it does not fit now), or Infeasible
-(it can never fit on this node). With the gates InPlacePodVerticalScalingExclusiveCPUs and ...ExclusiveMemory
-(`resize.exclusive: true`), pinned pods are resized by `pinfold.policies.resize.pinned`. The pods of `pinfold pin` need no
-gate, and may shrink below their initial allocation.
+(it can never fit on this node). Pinned pods are resized by `pinfold.policies.resize.pinned`. Without the gates
+InPlacePodVerticalScalingExclusiveCPUs and ...ExclusiveMemory (`resize.exclusive: false`), only those of `pinfold pin` are.
 
 Only the resources that increase must fit, so a pod on an overcommitted node can shrink. Another pod counts as its allocated size,
 and for memory as the larger of its allocated and actual sizes. On a host with queues, a resize that its queue rejects is
@@ -79,9 +78,7 @@ def decide_resize(
     rejection: ResizeRejectionError | None = None
     if holds(grants, desired.uid) or _is_guaranteed(managers, allocated):
         try:
-            pinned = resize_pinned(
-                managers, grants, record.first, allocated, desired, keep_first=not is_host_workload(desired.uid)
-            )
+            pinned = resize_pinned(managers, grants, record.first, allocated, desired)
         except ResizeRejectionError as error:
             rejection = error
     if rejection is not None and rejection.never:

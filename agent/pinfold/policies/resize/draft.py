@@ -45,7 +45,7 @@ class ResizeDraft:
     managers: Managers
     pod: Pod
     asked: ExclusiveRequests  # the pod's exclusive requests at the new size
-    floor: FirstGrant  # the initial allocation, which the pod always keeps
+    initial: FirstGrant  # preferred in a decrease
     shared: CPUSet  # the shared pool and the free isolated CPUs
     machine: Mapping[int, NUMANodeState]
     cpus: dict[str, CPUSet]
@@ -53,7 +53,6 @@ class ResizeDraft:
     pod_cpus: CPUSet | None  # None if the pod has no pod-level allocation
     pod_memory: Blocks | None
     affinities: dict[str, Hint] = field(default_factory=dict)
-    initial: FirstGrant = field(default_factory=FirstGrant)  # preferred in a decrease, even where it is not the floor
     devices: PodDevices | None = None
     may_pin: bool = False  # a container in the shared pool may get exclusive CPUs
     is_partial: bool = False  # `asked` is only a part of the pod's request, so its containers' slices may not all fit
@@ -62,13 +61,13 @@ class ResizeDraft:
     pod_nodes: NodeMask = 0  # in scope pod: the NUMA nodes for the increases of all containers
 
     @classmethod
-    def of(cls, managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod) -> Self:
+    def of(cls, managers: Managers, grants: Grants, initial: FirstGrant, asked: ExclusiveRequests, pod: Pod) -> Self:
         uid = pod.uid
         return cls(
             managers,
             pod,
             asked,
-            floor,
+            initial,
             grants.cpu.default if managers.cpu is None else managers.cpu.unallocated_cpus(grants.cpu),
             grants.memory.machine,
             dict(grants.cpu.entries.get(uid, {})),
@@ -100,6 +99,12 @@ class ResizeDraft:
     def keeps_cpus(self) -> bool:
         """Whether the pod's CPUs stay unchanged because the CPU policy is `none`."""
         return self.managers.cpu is None
+
+    def find_memory_floor(self, container: str = "") -> Blocks:
+        """Return the initial memory of a container, or of the pod (""); none if the new request is below that."""
+        blocks = (self.initial.memory.get(container) if container else self.initial.pod_memory) or ()
+        wanted = (self.asked.memory.get(container) if container else self.asked.pod_memory) or {}
+        return blocks if all(wanted.get(block.type, 0) >= block.size for block in blocks) else ()
 
     def shrunk(self, held: CPUSet, first: CPUSet, total: int, container: str = "") -> CPUSet:
         """Shrink a cpuset to `total` CPUs, and return the result. The removed CPUs are not yet returned to the shared pool.

@@ -1,9 +1,8 @@
-"""Resizes pods with exclusive CPUs and pinned memory, by the rules of KEP-5554.
+"""Resizes pods with exclusive CPUs and pinned memory.
 
-A pod always keeps its initial allocation. An increase adds to the current allocation, using the same topology hints
-and policy options as admission. A decrease releases only resources beyond the initial allocation. An increase is
-deferred if it does not fit now, and infeasible if it would not fit on an otherwise empty node. A rejected resize leaves
-the allocation unchanged.
+An increase adds to the current allocation, using the same topology hints and policy options as admission. It is deferred if it
+does not fit now, and infeasible if it would not fit on an otherwise empty node. A rejected resize leaves the allocation
+unchanged. Unlike in KEP-5554, a pod may shrink below its initial allocation (`pinfold.policies.start_cpus`).
 
 Memory grows on the pod's NUMA nodes, and onto others only if these are full. With a topology policy, it prefers the nodes of the
 CPUs, and then the nearest. The memory of a container with devices also follows its CPUs to further nodes.
@@ -24,7 +23,7 @@ from pinfold.model.cpuset import CPUSet, node_mask, union, union_of
 from pinfold.model.derived import without_keys
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Container, ContainerKind, Pod
-from pinfold.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
+from pinfold.model.state import CPUState, FirstGrant, Grants, MemoryState, nodes_of
 from pinfold.policies.accepted_cpus import (
     describe_restriction,
     effective_preferences,
@@ -47,7 +46,6 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager import static as memory_static
 from pinfold.policies.memorymanager.growth import bytes_of, limit_request, narrow_blocks
 from pinfold.policies.memorymanager.placement import has_free
-from pinfold.policies.node_fit import in_words
 from pinfold.policies.peak import find_peak, list_init_containers
 from pinfold.policies.pods.cpu_preferences import granted_preferences
 from pinfold.policies.rejection import RejectionError, SMTAlignmentError, TopologyAffinityError
@@ -81,32 +79,19 @@ class PinnedResize:
     affinities: Mapping[str, Hint]  # container -> the hint that was merged for it
 
 
-def resize_pinned(
-    managers: Managers, grants: Grants, first: FirstGrant, old: Pod, new: Pod, *, keep_first: bool = True
-) -> PinnedResize:
-    """Resize a pod that has exclusive CPUs or pinned memory, or would have them at its new size.
+def resize_pinned(managers: Managers, grants: Grants, first: FirstGrant, old: Pod, new: Pod) -> PinnedResize:
+    """Resize a manifest pod that has exclusive CPUs or pinned memory, or would have them at its new size.
 
     first: the pod's initial allocation. A container that is not part of it uses its current allocation instead.
     old: the pod at its allocated size.
     new: the pod at its desired size, which must have the same QoS class.
-    keep_first: whether the initial allocation is the pod's minimum. If False, the pod may shrink below it.
 
     Raises ResizeRejectionError if the resize is deferred or infeasible.
     """
     managers = with_whole_cores(managers, granted_preferences(new))
-    asked = exclusive_requests(new, managers.gates)
-    initial = _minimum_allocation(grants, first, new.uid)
-    floor = initial if keep_first else _relax_minimum_allocation(initial, asked)
-    _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
-    draft = partial(ResizeDraft.of, floor=floor, asked=asked, pod=new)
-    return _resize_or_reject(managers, grants, new, lambda *node: replace(draft(*node), initial=initial))
-
-
-def check_pin_resize(managers: Managers, grants: Grants, first: FirstGrant, old: Pod, new: Pod) -> None:
-    """Raise ResizeRejectionError if `resize_pinned` rejects a `pinfold pin` pod's new size, whichever CPUs it would get."""
-    asked = exclusive_requests(new, managers.gates)
-    floor = _relax_minimum_allocation(_minimum_allocation(grants, first, new.uid), asked)
-    _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
+    check_cpu_counts(managers, grants, old, new)
+    initial, asked = _find_initial_allocation(grants, first, new.uid), exclusive_requests(new, managers.gates)
+    return _resize_or_reject(managers, grants, new, partial(ResizeDraft.of, initial=initial, asked=asked, pod=new))
 
 
 def resize_freely(
@@ -120,17 +105,16 @@ def resize_freely(
     is_partial: bool = False,
     region: CPUSet | None = None,
 ) -> PinnedResize:
-    """Resize without the restrictions of KEP-5554: a pod may shrink below its initial allocation, and get its first CPUs.
+    """Resize without `check_cpu_counts`, so that a container in the shared pool may get exclusive CPUs.
 
     is_partial, region: see `ResizeDraft`.
     Raises ResizeRejectionError.
     """
-    initial = _minimum_allocation(grants, first, pod.uid)
-    floor = _relax_minimum_allocation(initial, asked)
+    initial = _find_initial_allocation(grants, first, pod.uid)
 
     def new_draft(managers: Managers, grants: Grants) -> ResizeDraft:
-        draft = ResizeDraft.of(managers, grants, floor, asked, pod)
-        return replace(draft, initial=initial, devices=devices, may_pin=True, is_partial=is_partial, region=region)
+        draft = ResizeDraft.of(managers, grants, initial, asked, pod)
+        return replace(draft, devices=devices, may_pin=True, is_partial=is_partial, region=region)
 
     return _resize_or_reject(managers, grants, pod, new_draft)
 
@@ -173,31 +157,14 @@ def _rejection_reason(rejection: RejectionError | NotEnoughCPUs) -> str:
     return "OutOfcpu" if isinstance(rejection, NotEnoughCPUs) else rejection.reason
 
 
-def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
-    """Return the allocation that a pod cannot shrink below: its initial allocation if recorded, otherwise its current one."""
+def _find_initial_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
+    """Return the pod's initial allocation if it is recorded, and otherwise its current one."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
         {**grants.memory.entries.get(uid, {}), **first.memory},
         first.pod_cpus if first.pod_cpus is not None else grants.cpu.pod_entries.get(uid),
         first.pod_memory if first.pod_memory is not None else grants.memory.pod_entries.get(uid),
     )
-
-
-def _relax_minimum_allocation(minimum: FirstGrant, requests: ExclusiveRequests) -> FirstGrant:
-    """Lower the pod's minimum allocation so that it can scale down below its initial size.
-
-    No particular CPU has to be kept, and each memory minimum that exceeds the new request is removed.
-    """
-    return FirstGrant(
-        {},
-        {name: _relax_minimum_memory(blocks, requests.memory.get(name)) for name, blocks in minimum.memory.items()},
-        CPUSet(),
-        None if minimum.pod_memory is None else _relax_minimum_memory(minimum.pod_memory, requests.pod_memory),
-    )
-
-
-def _relax_minimum_memory(blocks: Blocks, desired_bytes: Mapping[str, int] | None) -> Blocks:
-    return blocks if all((desired_bytes or {}).get(block.type, 0) >= block.size for block in blocks) else ()
 
 
 def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
@@ -218,52 +185,27 @@ def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
 
 
 def _app_and_sidecar_containers(pod: Pod) -> list[Container]:
-    """Return the pod's app containers and sidecars, which keep their initial allocation in a resize."""
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
 
-def _check_against_initial_allocation(
-    managers: Managers,
-    grants: Grants,
-    minimum: FirstGrant,
-    old_requests: ExclusiveRequests,
-    new_requests: ExclusiveRequests,
-    pod: Pod,
-) -> None:
-    """Reject a resize that goes below the initial allocation, or switches a container between exclusive and shared CPUs.
+def check_cpu_counts(managers: Managers, grants: Grants, old: Pod, new: Pod) -> None:
+    """Raise ResizeRejectionError if a resize switches a container between exclusive and shared CPUs, or splits a core.
 
     A pod is checked at the level of its allocation, even if the topology scope changed after admission.
     """
-    pod_cpus = grants.cpu.pod_entries.get(pod.uid)
-    if managers.cpu is not None:
-        entries = grants.cpu.entries.get(pod.uid, {})
-        is_unpinned = not entries and managers.effective_scope is TopologyScope.POD
-        pod_level = new_requests.pod_level and (pod_cpus is not None or is_unpinned)
-        if pod_level and (pod_cpus or new_requests.pod_cpus):
-            _validate_cpu_resize(
-                managers.cpu,
-                f"pod {pod.name}",
-                new_requests.pod_cpus,
-                pod_cpus or CPUSet(),
-                minimum.pod_cpus or CPUSet(),
-            )
-        for container in _app_and_sidecar_containers(pod) if pod_cpus or not pod_level else ():
-            name = container.name
-            held = entries.get(name, CPUSet()) if pod_cpus is None or name in old_requests.cpus else CPUSet()
-            target = new_requests.cpus.get(name, 0)
-            if held or target:
-                _validate_cpu_resize(
-                    managers.cpu, f'container "{name}"', target, held, minimum.cpus.get(name, CPUSet())
-                )
-    else:
-        _reject_cpu_resize_under_none_policy(grants, old_requests, new_requests, pod)
-    if managers.memory is not None:
-        if pod.uid in grants.memory.pod_entries:
-            _validate_memory_resize(f"pod {pod.name}", new_requests.pod_memory or {}, minimum.pod_memory or ())
-        for container in _app_and_sidecar_containers(pod):
-            if container.name in old_requests.memory:
-                wanted = new_requests.memory.get(container.name, {})
-                _validate_memory_resize(f'container "{container.name}"', wanted, minimum.memory.get(container.name, ()))
+    old_requests, new_requests = exclusive_requests(old, managers.gates), exclusive_requests(new, managers.gates)
+    if managers.cpu is None:
+        _reject_cpu_resize_under_none_policy(grants, old_requests, new_requests, new)
+        return
+    pod_cpus, entries = grants.cpu.pod_entries.get(new.uid), grants.cpu.entries.get(new.uid, {})
+    is_unpinned = not entries and managers.effective_scope is TopologyScope.POD
+    pod_level = new_requests.pod_level and (pod_cpus is not None or is_unpinned)
+    if pod_level and (pod_cpus or new_requests.pod_cpus):
+        _validate_cpu_resize(managers.cpu, f"pod {new.name}", new_requests.pod_cpus, pod_cpus or CPUSet())
+    for container in _app_and_sidecar_containers(new) if pod_cpus or not pod_level else ():
+        name = container.name
+        held = entries.get(name, CPUSet()) if pod_cpus is None or name in old_requests.cpus else CPUSet()
+        _validate_cpu_resize(managers.cpu, f'container "{name}"', new_requests.cpus.get(name, 0), held)
 
 
 def _reject_cpu_resize_under_none_policy(
@@ -282,9 +224,7 @@ def _reject_cpu_resize_under_none_policy(
         )
 
 
-def _validate_cpu_resize(
-    manager: CPUManager, display_name: str, desired_count: int, current_cpus: CPUSet, initial_cpus: CPUSet
-) -> None:
+def _validate_cpu_resize(manager: CPUManager, display_name: str, desired_count: int, current_cpus: CPUSet) -> None:
     if current_cpus and not desired_count:
         raise ResizeRejectionError(
             f"Resize is infeasible: {display_name} keeps the exclusive CPUs {current_cpus} for its lifetime, but "
@@ -301,29 +241,9 @@ def _validate_cpu_resize(
             detail="exclusiveness_changed",
             hint="recreate the pod with this request, or use a fractional CPU request",
         )
-    if desired_count < len(initial_cpus):
-        raise ResizeRejectionError(
-            f"Resize is infeasible: {display_name} cannot shrink to {in_words('cpu', desired_count)}, "
-            f"below its initial allocation of {len(initial_cpus)} (CPUs {initial_cpus})",
-            never=True,
-            detail="below_first_admission",
-            hint=f"request at least {len(initial_cpus)} CPUs",
-        )
     if desired_count != len(current_cpus) and not manager.allows(desired_count):
         smt = SMTAlignmentError.not_multiple(desired_count, manager.allocation_granularity)
         raise ResizeRejectionError(str(smt), never=True, detail=smt.reason, hint=smt.hint)
-
-
-def _validate_memory_resize(display_name: str, desired_bytes: Mapping[str, int], initial_blocks: Blocks) -> None:
-    for block in initial_blocks:
-        if desired_bytes.get(block.type, 0) < block.size:
-            raise ResizeRejectionError(
-                f"Resize is infeasible: {display_name} cannot shrink to {desired_bytes.get(block.type, 0)} "
-                f"bytes of {block.type}, below its initial allocation of {block.size}",
-                never=True,
-                detail="below_first_admission",
-                hint=f"request at least {block.size} bytes",
-            )
 
 
 def _try_resize(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
@@ -467,12 +387,12 @@ def _return_memory(draft: ResizeDraft) -> None:
 def _scale_down_container(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     if _is_memory_decreased(draft, container):  # first, because the remaining CPUs are those near the remaining memory
-        first = draft.floor.memory.get(name, ()) if _may_return_to_initial_nodes(draft, name) else ()
+        first = draft.find_memory_floor(name) if _may_return_to_initial_nodes(draft, name) else ()
         sizes = limit_request(draft.asked.memory[name], draft.memory[name])  # it may also lack hugepages
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, sizes, None)
     held, total = draft.cpus.get(name), _desired_cpu_count(draft, container)
     if held and not draft.keeps_cpus and total < len(held):
-        draft.cpus[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), total, name)
+        draft.cpus[name] = draft.shrunk(held, CPUSet(), total, name)
         draft.give_back(held)
 
 
@@ -481,7 +401,7 @@ def _may_return_to_initial_nodes(draft: ResizeDraft, name: str) -> bool:
     if not (remainder := _find_init_remainder(draft)):
         return True
     machine = memory_static.release(draft.machine, draft.memory[name])
-    return has_free(machine, remainder + Counter(draft.asked.memory[name]), nodes_of(draft.floor.memory.get(name, ())))
+    return has_free(machine, remainder + Counter(draft.asked.memory[name]), nodes_of(draft.find_memory_floor(name)))
 
 
 def _find_init_remainder(draft: ResizeDraft) -> Counter[str]:
@@ -498,7 +418,7 @@ def _scale_up_container(draft: ResizeDraft, container: Container, affinity: Hint
             draft.cpus.get(name, CPUSet()), _desired_cpu_count(draft, container), affinity, name
         )
     if _is_memory_increased(draft, container):
-        first = draft.floor.memory.get(name, ())
+        first = draft.find_memory_floor(name)
         draft.memory[name] = draft.resize_blocks(draft.memory.get(name, ()), first, draft.asked.memory[name], affinity)
 
 

@@ -134,18 +134,17 @@ def _fit_slices(
 def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, desired_count: int) -> CPUSet:
     """Return the CPUs that a pod must keep when it scales down.
 
-    The pod always keeps its initial CPUs. Containers that do not scale down also keep their exclusive CPUs, provided
-    that the total fits in the pod's new size. With full-pcpus-only, a container that has part of a core counts with all of it.
+    Containers that do not scale down keep their exclusive CPUs, provided that the total fits in the pod's new size. With
+    full-pcpus-only, a container that has part of a core counts with all of it.
     """
     assert draft.managers.cpu is not None
-    first = pod_cpus if draft.floor.pod_cpus is None else draft.floor.pod_cpus & pod_cpus
     slices = union(
         _own_cpus(draft, each.name)
         for each in _containers_with_exclusive_cpus(draft)
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
-    retained = with_held_siblings(draft.managers.cpu, first | slices, pod_cpus)
-    return retained if len(retained) <= desired_count else first
+    retained = with_held_siblings(draft.managers.cpu, slices, pod_cpus)
+    return retained if len(retained) <= desired_count else CPUSet()
 
 
 def _shrink_slices_of_device_pod(draft: ResizeDraft, pod_cpus: CPUSet, sizes: Mapping[str, int]) -> dict[str, CPUSet]:
@@ -201,14 +200,14 @@ def _own_cpus(draft: ResizeDraft, name: str) -> CPUSet:
 def _resize_container_cpusets(draft: ResizeDraft) -> None:
     """Resize the containers' exclusive cpusets within the pod-level allocation.
 
-    Decreases are applied first, and keep each container's initial CPUs. Increases then use the pod's remaining CPUs.
+    Decreases are applied first. Increases then use the pod's remaining CPUs.
     """
     assert draft.managers.cpu is not None
     assert draft.pod_cpus is not None
     slices = {each.name: _own_cpus(draft, each.name) for each in _containers_with_exclusive_cpus(draft)}
     for name, held in slices.items():
         if len(held) > draft.asked.cpus[name]:
-            slices[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name], name)
+            slices[name] = draft.shrunk(held, CPUSet(), draft.asked.cpus[name], name)
     for name, held in slices.items():
         pool = draft.pod_cpus - union(slices.values())
         slices[name] = grow(draft.managers.cpu, pool, held, draft.asked.cpus[name] - len(held), None)
@@ -253,7 +252,7 @@ def _resize_memory(draft: ResizeDraft, current_blocks: Blocks, affinity: Hint | 
         for name, request in parts.items():
             if resource in request:
                 request[resource] = fitting.get(name, 0)
-    first = draft.floor.pod_memory or current_blocks
+    first = draft.find_memory_floor() or current_blocks
     if {block.type: block.size for block in current_blocks} != dict(wanted):
         growth = affinity if _is_memory_increased(draft) else None
         draft.pod_memory = draft.resize_blocks(current_blocks, first, wanted, growth)

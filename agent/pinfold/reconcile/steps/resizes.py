@@ -15,7 +15,6 @@ from pinfold.policies.marks import has_wrong_size, to_affinities
 from pinfold.policies.node_fit import describe_resize_reservations
 from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.cpu_preferences import grant_preferences
-from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.decide import ResizeResult, decide_resize, retry_order
 from pinfold.policies.resize.granted import resize_granted, unpin_ineligible
@@ -197,8 +196,6 @@ def start_resize(
     pod = resized.pod
     before = run.state.pods[pod.uid].pod
     run.hold_resized(result.grants, free, pod.uid)
-    if is_host_workload(pod.uid):  # a `pinfold pin` pod may shrink below its initial allocation
-        resized = replace(resized, first=resized.first.within(run.state.grants, pod.uid))
-    run.put(resized)
+    run.put(replace(resized, first=resized.first.within(run.state.grants, pod.uid)))
     text = resize_events.started(pod, resized.resize.generation)
     run.decisions.append(Decision(DecisionKind.RESIZE_STARTED, pod, trigger, text, before=before))

@@ -142,9 +142,7 @@ def host(directory: Path, name: str, *, fail_open: bool = True, timeout_seconds:
     (directory / name).mkdir()
     node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet"), "name": name}
     reports = {"accountant": {"url": f"unix://{directory}/q.sock", "timeoutSeconds": timeout_seconds, **settings}}
-    return running(
-        directory / name, node=node, reports=reports, queues={"failOpen": fail_open}, resize={"exclusive": True}
-    )
+    return running(directory / name, node=node, reports=reports, queues={"failOpen": fail_open})
 
 
 def until_decided(agent: Agent) -> str:

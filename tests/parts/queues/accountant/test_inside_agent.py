@@ -31,7 +31,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     directory = tmp_path_factory.mktemp("node")
     queues = {"enabled": True, "socket": str(directory / "q.sock"), "api": {"port": 0}, "settleSeconds": 0}
     queues["objects"] = [str(files("pinfold.tools.examples") / "queues.yaml")]
-    with running(directory, queues=queues, resize={"exclusive": True}) as agent:
+    with running(directory, queues=queues) as agent:
         for name, cpus, queue in (("db", 4, "prod"), ("batch", 24, "research")):
             agent.manifest(name, queued_pod_text(name, str(cpus), queue))
             wait_for_charge(agent, queue, cpus)

@@ -14,4 +14,16 @@ class Trade(NamedTuple):
     reason: str
 
 
-TRADES: list[Trade] = []
+TRADES: list[Trade] = [
+    Trade(
+        ("containers without a first CPU",),
+        (
+            "next pod: sockets of the pod",
+            "next pod: sockets",
+            "next pod: NUMA nodes of the pod",
+            "next pod: NUMA nodes",
+        ),
+        0.2,
+        "a container keeps a first CPU on another NUMA node than packing would use, so that a later pod finds other room",
+    )
+]

@@ -8,17 +8,19 @@ is repeated with some of them hidden, and the new result is used if it is aligne
 
 1. Every unit keeps one CPU.
 2. Every running container keeps one of its first CPUs. For a container of the pod itself, the other CPUs are hidden.
-3. A unit with few CPUs keeps all of them. A container in the shared pool keeps a whole core, to which it can return.
+3. A unit with few CPUs keeps all of them. So does a container that has left them for the shared pool, so that it can return.
+   That alone moves no pod to other NUMA nodes.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from pinfold.model.cpuset import CPUSet, NodeMask, union
+from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.state import CPUState, Grants, nodes_of
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
 from pinfold.policies.cpumanager.growth import grow
@@ -28,7 +30,7 @@ from pinfold.policies.managers import Managers, PlacementHint
 from pinfold.policies.rejection import SMTAlignmentError
 from pinfold.policies.topologymanager.hints import Hint
 
-_MAX_ATTEMPTS = 16  # for one request; each costs as much as the first decision
+_MAX_ATTEMPTS = 16  # for each part of a search; each costs as much as the first decision
 _HIDDEN = "<confined>"  # the owner of the hidden CPUs during an attempt; not a valid pod UID
 
 
@@ -44,7 +46,7 @@ _Result = TypeVar("_Result", bound=_Allocation)
 
 
 class _Alignment(NamedTuple):
-    nodes: NodeMask
+    cpus_by_node: Mapping[int, int]
     isolated_cpus: int
     spread: tuple[int, ...]  # measures that must not grow
 
@@ -86,24 +88,21 @@ def avoid_confined_cpus(
     grants: the allocations before the request.
     usual: the result of `decide(managers, grants)`.
     decide: repeats the request; returns None if it is rejected.
-    has_devices: whether the pod has devices, or is where its scheduler expects it. It then stays on the NUMA nodes of `usual`.
+    has_devices: whether the pod has devices, or is where its scheduler expects it. It then has as many CPUs on each NUMA node
+        as in `usual`.
     """
     has_aims = managers.config.confined_cpus or managers.start_cpus
     if managers.cpu is None or not has_aims or managers.ignored_hint is PlacementHint.HOST_UNITS:
         return usual, usual.grants
-    dedicated = _find_dedicated_cpus(managers)
-    search = _Search(managers, managers.cpu, grants, uid, decide, has_devices, usual, usual, usual.grants, dedicated)
-    search.run()
+    online = managers.cpu.topology.all
+    of_units = union(cpus for cpus in managers.config.confined_cpus if is_narrow(cpus, online))
+    of_containers = union(cpus for cpus in managers.start_cpus.shared if is_narrow(cpus, online))
+    search = _Search(managers, managers.cpu, grants, uid, decide, usual, usual, usual.grants)
+    if managers.start_cpus:  # on the same NUMA nodes, the pod leaves later pods the same room
+        search.run(of_units | of_containers, keeps_nodes=True)
+    must_move = search.count_displaced(search.best_grants) > 0
+    search.run(of_units | of_containers if must_move else of_units, keeps_nodes=has_devices)
     return search.best, search.best_grants
-
-
-def _find_dedicated_cpus(managers: Managers) -> CPUSet:
-    topology = managers.machine.topology
-    dedicated = union(cpus for cpus in managers.config.confined_cpus if is_narrow(cpus, topology.all))
-    for cpus in managers.start_cpus.shared:
-        if whole_cores := cpus - topology.whole_cores_of(topology.all - cpus):
-            dedicated |= topology.whole_cores_of(CPUSet.of([max(whole_cores & dedicated or whole_cores)]))
-    return dedicated
 
 
 @dataclass(slots=True)
@@ -115,18 +114,20 @@ class _Search(Generic[_Result]):
     before: Grants
     uid: str
     decide: Callable[[Managers, Grants], _Result | None]
-    has_devices: bool
     usual: _Result
     best: _Result
     best_grants: Grants
-    dedicated: CPUSet  # the CPUs of the third aim
+    dedicated: CPUSet = field(default_factory=CPUSet)  # the CPUs of the third aim
+    keeps_nodes: bool = False
     attempts: int = 0
 
-    def run(self) -> None:
+    def run(self, dedicated: CPUSet, *, keeps_nodes: bool) -> None:
+        self.dedicated, self.keeps_nodes, self.attempts = dedicated, keeps_nodes, 0
         if self._cost(self.best_grants) == (0, 0, 0):
             return
         free = self.manager.unallocated_cpus(self.before.cpu) - self.manager.reserved
         hidden = self._leave_to_others(free)
+        self.attempts = 0
         for name in self.managers.start_cpus.own:
             self._keep_start_cpu(name, free, hidden)
 
@@ -206,8 +207,13 @@ class _Search(Generic[_Result]):
         """Return the numbers of settings and of containers that lose their last CPU, and of dedicated CPUs that are taken."""
         taken, held = self._taken(after), after.cpu.held
         starved = sum(bool(cpus & taken) and cpus <= held for cpus in self.managers.config.confined_cpus)
-        displaced = sum(bool(cpus & taken) and cpus <= held for cpus in self.managers.start_cpus.shared)
-        return starved, displaced + len(self._list_displaced(after)), len(taken & self.dedicated)
+        return starved, self.count_displaced(after), len(taken & self.dedicated)
+
+    def count_displaced(self, after: Grants) -> int:
+        """Return the number of running containers that the result leaves without any of their first CPUs."""
+        taken, held = self._taken(after), after.cpu.held
+        others = sum(bool(cpus & taken) and cpus <= held for cpus in self.managers.start_cpus.shared)
+        return others + len(self._list_displaced(after))
 
     def _try_without(self, hidden: CPUSet) -> bool:
         """Make `best` a result without these CPUs, if there is a good one. Return whether it now is."""
@@ -250,13 +256,18 @@ class _Search(Generic[_Result]):
             return False
         for name, old in usual.items():
             new = other[name]
-            # Another group of several NUMA nodes may be further apart.
-            may_move = not self.has_devices and new.nodes.bit_count() == 1
-            if (new.nodes != old.nodes and not may_move) or new.isolated_cpus != old.isolated_cpus:
+            if new.isolated_cpus != old.isolated_cpus or not self._may_move(old.cpus_by_node, new.cpus_by_node):
                 return False
             if any(now > before for before, now in zip(old.spread, new.spread, strict=True)):
                 return False
         return True
+
+    def _may_move(self, old: Mapping[int, int], new: Mapping[int, int]) -> bool:
+        """Return whether the new numbers of CPUs by NUMA node are as good. Another group of nodes may be further apart."""
+        if len(new) == 1 and not self.keeps_nodes:
+            return True
+        is_divided = self.keeps_nodes or self.manager.options.distribute_across_numa
+        return new == old if is_divided else new.keys() == old.keys()
 
     def _measure_alignment(self, result: _Result) -> dict[str, _Alignment]:
         """Return the alignment of each container, and of the pod ("")."""
@@ -276,5 +287,6 @@ class _Search(Generic[_Result]):
             remote = cpus - cpus_of_numa_nodes(self.manager, memory_nodes) if memory_nodes else CPUSet()
             is_unpreferred = hint is not None and not hint.preferred
             spread = (sockets, caches, cores, len(remote), memory_nodes.bit_count(), is_unpreferred)
-            alignments[name] = _Alignment(numa_nodes_of(topology, cpus) or 0, len(cpus & self.manager.isolated), spread)
+            by_node = Counter(topology.by_id[cpu].numa for cpu in cpus & topology.all)
+            alignments[name] = _Alignment(by_node, len(cpus & self.manager.isolated), spread)
         return alignments

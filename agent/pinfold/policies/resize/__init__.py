@@ -6,6 +6,7 @@ Start in decide.py, which decides whether a resize is accepted, Deferred or Infe
 | --- | --- |
 | how exclusive CPUs and pinned memory grow or shrink | pinned.py |
 | which CPUs a shrinking container gives up | `ResizeDraft.shrunk` in draft.py |
+| that a running container keeps one of its first CPUs | ../start_cpus.py, ../host_units/avoidance.py |
 | the resize of a pod-level allocation, or of an init container | pod_level.py, init_containers.py |
 | what draws the new CPUs to some NUMA nodes | anchors.py |
 | what happens to a size that a kubelet has already granted | granted.py |

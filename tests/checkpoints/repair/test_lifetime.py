@@ -40,6 +40,7 @@ class Node:
     def __init__(self, directory):
         self.directory, self.pods, self.boots, self.source = directory, {}, 0, "kubelet"
         self.machine, self.devices = machine(regular(16, numa=2), 16), NodeDevices()
+        self.instances = {}
         self.config = ManagerConfig(
             cpu_policy="static",
             reserved_cpus=CPUSet.of([0]),
@@ -54,9 +55,9 @@ class Node:
         under = rules(self.managers, boot_id=str(self.boots), policy=policy_in_force(self.managers, self.config))
         wanted = [DesiredPod(pod, self.source, running="app") for pod in self.pods.values()]
         with started(self.directory, under) as self.agent:
-            reconcile(self.agent, wanted=wanted, devices=self.devices)
+            reconcile(self.agent, wanted=wanted, devices=self.devices, instances=self.instances)
             result = action(self.agent)
-            reconcile(self.agent, wanted=wanted, devices=self.devices)
+            reconcile(self.agent, wanted=wanted, devices=self.devices, instances=self.instances)
         self.state = self.agent.state
         return result
 
@@ -385,3 +386,30 @@ def test_cpu_with_two_owners_is_served_for_neither_until_the_repair(node):
     assert (list_served_cpus(), node.served("a")) == (["1", "3"], {"app": ("1", 1)})
     node.repair()
     assert list_served_cpus() == ["1-2", "3-4"]
+
+
+@pytest.mark.parametrize(("reserved", "is_warned"), [("0-2", True), ("0-1", False)])
+def test_preview_of_a_repair_warns_if_a_container_keeps_no_first_cpu(node, reserved, is_warned):
+    node.instances = {("db", "app"): ("1",)}
+    node.run(named("db", guaranteed("2")))
+    node.configure(reserved)
+    (step,) = node.plan()
+    assert ("keeps none of the CPUs on which it started (1-2)" in step) == is_warned
+    assert ("resizePolicy: RestartContainer" in step) == is_warned
+
+
+def test_repair_leaves_a_neighbor_its_first_cpu(node):
+    node.instances = {("db", "app"): ("1",), ("web", "app"): ("2",)}
+    node.run(named("db", guaranteed("1")), named("web", guaranteed("1")), named("web", guaranteed("500m")))
+    node.configure("0-1")
+    node.repair()
+    assert node.show("db") == ("3", [0], None)
+
+
+def test_reboot_ends_every_start(node):
+    node.instances = {("db", "app"): ("1",)}
+    node.run(named("db", guaranteed("1")))
+    assert node.state.pods["db"].starts
+    node.instances = {}
+    node.reboot(node.machine)
+    assert not node.state.pods["db"].starts

@@ -963,3 +963,22 @@ def test_change_of_preferences_moves_a_running_service_unless_it_does_not_fit(ma
         assert node.cpus() == "2,6"
         node.pin(cpu="1", prefer="")
         assert (node.cpus(), "cpu-preferences" in str(node.files())) == ("4", False)
+
+
+def test_pin_warns_beforehand_that_a_running_service_keeps_no_first_cpu(machine):
+    announced = []
+    machine.announce = lambda line: announced.append((line, machine.cpus()))
+    with machine.agent(managers=nodes.managers(nodes.machine({0: "0-3", 1: "4-7"}))):
+        machine.pin(cpu="2")
+        machine.restart()
+        machine.pin(cpu="1")
+        assert announced == []
+        machine.pin(prefer="numa-node=1")
+        ((warning, cpus_then),) = announced
+        assert warning.startswith(
+            "Warning: pod default/db keeps none of the CPUs on which it started (1-2); if it uses"
+        )
+        assert (cpus_then, machine.cpus()) == ("1", "4")
+        machine.restart(PID + 1)
+        machine.pin(prefer="")
+        assert (len(announced), machine.cpus()) == (1, "4")

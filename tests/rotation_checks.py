@@ -389,6 +389,13 @@ CHECKS = {
             "tests/e2e/inside_queues.py",
         ),
     ),
+    "programs": Check(
+        "9",
+        9,
+        "cluster",
+        ("agent/pinfold/daemon/gate/late_starts.py", "tests/e2e/test_programs.py", "tests/programs/"),
+        runs_on_oldest=False,
+    ),
     "chart-policies": Check(
         "10",
         6,

@@ -64,7 +64,7 @@ class Node:
         """Return the host's path to a file of the node."""
         return self._first_process() / "root" / name.removeprefix("/")
 
-    def _create_socket(self) -> socket.socket:
+    def create_socket(self) -> socket.socket:
         """Return a TCP socket in the node's network namespace. Only a temporary thread enters that."""
 
         def create() -> socket.socket:
@@ -87,7 +87,7 @@ class Node:
         """Return the value of one of the agent's metric series, such as `up{a="b"}`, or None if the agent does not respond."""
         try:
             with closing(http.client.HTTPConnection(*METRICS)) as connection:
-                connection.sock = self._create_socket()
+                connection.sock = self.create_socket()
                 connection.sock.settimeout(TIMEOUT_SECONDS)
                 connection.sock.connect(METRICS)
                 connection.request("GET", "/metrics")

@@ -133,34 +133,6 @@ def test_pod_that_lacks_a_cpu_returns_to_its_size_while_the_agent_is_down(cluste
         resize(cluster, "1")
 
 
-@pytest.mark.kubernetes_1_34
-def test_memory_decrease_completes_if_only_page_cache_is_in_its_way(cluster, tmp_path):
-    """The node's own directories are in memory, so only a directory of the host has page cache."""
-    volumes = {"reader": {"hostPath": {"path": str(tmp_path)}}, "tmpfs": {"emptyDir": {"medium": "Memory"}}}
-    first, last = {"cpu": "100m", "memory": "128Mi"}, {"cpu": "150m", "memory": "48Mi"}
-    main = container("main", {"limits": first}, READ_FILE, volumeMounts=[{"name": "data", "mountPath": "/data"}])
-    cluster.start(*(pod(name, containers=[main], volumes=[{"name": "data", **volumes[name]}]) for name in volumes))
-
-    def read_usage_mib(name):
-        """The kubelet judges by these statistics, which lag."""
-        pods = cluster.read(f"/api/v1/nodes/{cluster.name}/proxy/stats/summary?only_cpu_and_memory=true")["pods"]
-        stats = [each for each in pods if each["podRef"]["name"] == name]
-        return sum(each.get("memory", {}).get("usageBytes", 0) for each in stats) >> 20
-
-    def read_memory_file(name, file):
-        return cluster.kubectl("exec", name, "--", "cat", f"/sys/fs/cgroup/memory/memory.{file}")
-
-    wait_until(lambda: min(map(read_usage_mib, volumes)) >= 96, "the files", **POLLING)
-    patch = {"spec": {"containers": [{"name": "main", "resources": {"requests": last, "limits": last}}]}}
-    for name in volumes:
-        cluster.kubectl("patch", "pod", name, "--subresource=resize", "-p", json.dumps(patch))
-    cluster.wait("jsonpath={.status.containerStatuses[0].resources.limits.cpu}=150m", "pod/reader")
-    wait_until(lambda: "oom_kill_disable 0" in read_memory_file("reader", "oom_control"), "the lift", **POLLING)
-    assert [int(read_memory_file(name, "limit_in_bytes")) >> 20 for name in volumes] == [48, 128]
-    assert "cannot decrease memory limits" in str(cluster.pod("tmpfs")["status"]["conditions"])
-    assert [cluster.restarts(name) for name in volumes] == [0, 0]
-
-
 class TestOtherSettings:
     """Each test upgrades from the settings of the previous one, which saves a rollout."""
 

@@ -1,0 +1,35 @@
+"""Installs the programs of `catalog.py` from Debian 12, into a cached directory that the containers mount."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.programs.catalog import POSTGRESQL_BIN
+from tests.systemd.cache import MMDEBSTRAP, OPTIONS, kept, run
+
+PACKAGES = ("postgresql-15", "nginx", "redis-server")
+# It listens only on a socket file here.
+CREATE_DATABASE = (
+    f"export PATH={POSTGRESQL_BIN}:$PATH; initdb --no-sync --auth=trust /tmp/pgdata && "
+    "pg_ctl -D /tmp/pgdata -o --listen_addresses= start && pgbench -i -s 2 && pg_ctl -D /tmp/pgdata stop"
+)
+HOOKS = (
+    '--setup-hook=mkdir -p "$1"/etc/postgresql-common',
+    '--setup-hook=echo create_main_cluster = false > "$1"/etc/postgresql-common/createcluster.conf',
+    "--dpkgopt=force-confold",
+    "--dpkgopt=path-exclude=/usr/lib/*/libLLVM*",  # for PostgreSQL's compiler of long queries
+    f"--customize-hook=chroot \"$1\" su postgres -c '{CREATE_DATABASE}'",
+    '--customize-hook=mv "$1"/tmp/pgdata "$1"/usr/share',
+    # The copy that a container makes gets the mode that PostgreSQL requires from its umask.
+    '--customize-hook=chmod -R a+rX "$1"/usr/share/pgdata',
+)
+
+
+def install_programs() -> Path:
+    """Return the directory that a container mounts as /usr. Callers must not modify it."""
+    recipe = (*OPTIONS, f"--include={','.join(PACKAGES)}", *HOOKS, "bookworm")
+
+    def build(directory: Path) -> None:
+        run([*MMDEBSTRAP, *recipe, str(directory)])
+
+    return kept("programs", recipe, build) / "usr"

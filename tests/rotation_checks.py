@@ -61,9 +61,9 @@ CHECKS = {
         3,
         "vm:kubelet",
         (
-            "agent/pinfold/daemon/enforce/memory_holder.py",
+            "agent/pinfold/daemon/enforce/memory_reclaimer.py",
             "agent/pinfold/enforcement/cgroups/memory.py",
-            "agent/pinfold/enforcement/rules/memory_holds.py",
+            "agent/pinfold/enforcement/rules/memory_reclaim.py",
             "tests/node_vm/inside_page_cache.py",
         ),
         runs_on_oldest=False,

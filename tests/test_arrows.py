@@ -42,7 +42,7 @@ PURE_PATHS = (
 
 # The features in daemon/, and the only other modules there that may import them. The loop uses their hooks.
 FEATURES = {
-    "daemon/enforce/memory_holder.py": (),
+    "daemon/enforce/memory_reclaimer.py": (),
     "daemon/enforce/sandbox_updater.py": ("daemon/gate/specs.py",),
     "daemon/evictions/unplaced_pods.py": (),
     "daemon/observe/claim_watch.py": (),

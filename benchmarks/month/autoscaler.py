@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from benchmarks.month.pods import APP, Kind, Pod, Size
 from benchmarks.month.replicas import Application, Replica
 from benchmarks.month.workload import DAY, MINUTE, choose_new_size
-from pinfold.enforcement.rules.memory_holds import choose_held_limit
+from pinfold.enforcement.rules.memory_reclaim import LEAST_CACHE_BYTES
 
 if TYPE_CHECKING:
     from benchmarks.month.cluster import Cluster
@@ -96,7 +96,7 @@ class Autoscaler:
         needed_bytes = int(basis.mib * pod.used_share * variation) << 20
         if pod.kind is not Kind.DATABASE:
             return needed_bytes >= size.mib << 20
-        return not self._memory.is_cache_reclaimed or choose_held_limit(size.mib << 20, needed_bytes) is None
+        return not self._memory.is_cache_reclaimed or needed_bytes + LEAST_CACHE_BYTES > size.mib << 20
 
 
 def _list_outdated(application: Application) -> list[tuple[Replica, Pod]]:

@@ -10,14 +10,13 @@ import pytest
 
 from pinfold.checkpoints.files import FileOps
 from pinfold.config.schema import Config
-from pinfold.daemon.enforce.memory_holder import MemoryHolder
+from pinfold.daemon.enforce.memory_reclaimer import MemoryReclaimer
 from pinfold.daemon.enforce.sandbox_updater import SandboxUpdater
 from pinfold.daemon.evictions.unplaced_pods import EvictionScheduler
 from pinfold.daemon.features import Feature
 from pinfold.daemon.observe.claim_watch import ClaimWatch
 from pinfold.daemon.pins.host_workloads import PinWatch
 from pinfold.enforcement.cgroups.errors import CgroupError
-from pinfold.enforcement.records.hold_record import MemoryHoldsFile
 from pinfold.model.resource_claims import ClaimReference
 from pinfold.parts.teams.accountant_connection import QueueAccess
 from pinfold.parts.teams.reclaim import HostReclaim
@@ -31,7 +30,7 @@ from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.parts.teams.queued_host import QueuedHost, queue
 
-FEATURES = (ClaimWatch, SandboxUpdater, EvictionScheduler, PinWatch, QueueAccess, HostReclaim, MemoryHolder)
+FEATURES = (ClaimWatch, SandboxUpdater, EvictionScheduler, PinWatch, QueueAccess, HostReclaim, MemoryReclaimer)
 HOOKS = [name for name in vars(Feature) if not name.startswith("_") and name != "delays_pods"]
 READ_QUEUES = "pinfold.parts.queues.accountant.service.AccountantService.host_queues"
 INNER_FUNCTIONS = [
@@ -80,7 +79,7 @@ class Host(QueuedHost):
             ClaimWatch(Config(), self.inbox.notify, frozenset),
             SandboxUpdater(None, ["kata"], self.inbox.notify),
             EvictionScheduler(EvictionRule(60, 60), pytest.fail, self.counters, self.events.append),
-            MemoryHolder(None, None, None, MemoryHoldsFile(self.directory, FileOps())),
+            MemoryReclaimer(None, None, None, self.events.append),
             *super().build_features(),
         ]
 

@@ -107,4 +107,4 @@ REDIS = Program(
 def describe_pgbench(rate: int) -> str:
     """Return a command that ends at the first failed transaction. rate: the transactions per second."""
     wait = f"until {POSTGRESQL_BIN}/pg_isready -h 127.0.0.1 -U postgres; do sleep 2; done"
-    return f"{wait}; exec {POSTGRESQL_BIN}/pgbench -h 127.0.0.1 -U postgres -n -c 2 -R {rate} -T 86400"
+    return f"{wait}; exec {POSTGRESQL_BIN}/pgbench -h 127.0.0.1 -U postgres -n -c 2 -R {rate} -T 86400 postgres"

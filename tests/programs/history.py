@@ -148,7 +148,7 @@ class History:
             self._resize(self._setup.cpus[1], LARGEST_MIB)
 
     def decrease_below_peaks(self) -> None:
-        """The new limit is too small for a periodic report. Without pinfold, the page cache keeps the kubelet from applying it."""
+        """The new limit is too small for a periodic report. Without pinfold, the page cache blocks the resize."""
         with self._clients():
             self._ask(POSTGRESQL, run_report)
             self._request(self._cpu, SMALL_MIB)

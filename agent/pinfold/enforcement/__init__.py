@@ -22,7 +22,7 @@ runs one pass over the cgroups.
 | what counts as another program's change | rules/drift.py, rules/resize_writes.py |
 | when a container counts as enforced | rules/verification.py |
 | how running threads follow new CPUs | rules/thread_affinity.py |
-| how a memory decrease gets past the page cache | rules/memory_holds.py; daemon/enforce/memory_holder.py applies it |
+| how a memory decrease gets past the page cache | rules/memory_reclaim.py; daemon/enforce/memory_reclaimer.py applies it |
 | what a starting container waits for | daemon/gate/waits.py; start_writer.py writes its cgroup |
 | what is undone when pinfold leaves the node | rules/leftovers.py; daemon/release_cleanup.py applies it |
 | which backend a configuration selects | startup/backends.py |

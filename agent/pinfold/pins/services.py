@@ -15,7 +15,7 @@ from pinfold.enforcement.cgroups.files import KernelCgroupFiles, cgroup_and_desc
 from pinfold.enforcement.cgroups.limits import describe_unit_remedy, read_unit_limits
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError
 from pinfold.enforcement.cgroups.usage import read_resident_memory
-from pinfold.enforcement.cgroups.v2 import subtract_cache
+from pinfold.enforcement.rules.memory_reclaim import subtract_cache
 from pinfold.enforcement.rules.pin_limits import (
     MEMORY_HIGH,
     MEMORY_LIMIT,

@@ -13,7 +13,7 @@ import pytest
 from pinfold.checkpoints.mode import Mode
 from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
-from pinfold.daemon.enforce.memory_holder import HOLD_SECONDS, REPEAT_SECONDS
+from pinfold.daemon.enforce.memory_reclaimer import WATCH_SECONDS
 from pinfold.daemon.publish import events
 from pinfold.daemon.publish.reporter import Reporter
 from pinfold.daemon.release_cleanup import CgroupAccess, withdraw_pod_annotations
@@ -122,6 +122,7 @@ class JudgedNode:
         self.in_transit = defaultdict(deque)  # by pod: the versions that the source has yet to deliver
         self.delivered = {}  # by pod: the last version
         self.drift = Counter()
+        self._writes_seen = 0
         self.seconds = 0.0  # the clock by which the agent judges drift
 
     @contextmanager
@@ -280,6 +281,7 @@ class JudgedNode:
         self.tell(pod.uid, name, "reads files, and needs", needed_mib, "MiB")
         self.node.kernel.needed[self.node.directory(pod, name)] = needed_mib << 20
         self.node.kernel.readers.add(self.node.directory(pod, name))
+        self.node.kernel.refill(1 << 30)
 
     def daemon_reload(self):
         self.tell("daemon-reload")
@@ -425,41 +427,40 @@ class JudgedNode:
         owed = min(granted, 1000 * len(ALL_CPUS) - taken)
         self.expect(usable >= owed, f"a container lacks CPU time {when}", pod.uid, name, usable, owed)
 
-    def list_held(self):
-        """Return the pods and containers whose memory is held."""
-        groups = [(pod, subject) for pod, name in self.node.list_running() for subject in (name, None)]
-        return [each for each in groups if self.node.kernel.read(self.node.directory(*each) / "memory.high") != "max"]
+    def list_reclaimed(self):
+        """Return the bytes that the agent has asked the kernel to reclaim since the last call, by directory."""
+        reclaimed = Counter()
+        for path, value in self.node.kernel.writes[self._writes_seen :]:
+            if path.endswith("/memory.reclaim"):
+                reclaimed[(self.node.kernel.root / path).parent] += int(value)
+        self._writes_seen = len(self.node.kernel.writes)
+        return reclaimed
 
-    def check_holds(self):
-        """Once the agent has looked, only a decrease is held, and never below what the program needs."""
+    def check_memory(self):
+        """No memory setting differs from the kubelet's. Once the agent has looked, it reclaims only for a decrease."""
+        self.list_reclaimed()
+        self.node.kernel.refill(8 << 20)
         self.agent.follow_memory()
-        for pod, name in self.list_held():
-            directory = self.node.directory(pod, name)
-            high, (needed, _) = (
-                self.node.kernel.read_bytes(directory / "memory.high"),
-                self.node.kernel.measure(directory),
-            )
-            is_decrease = high < pod.limit_bytes(name, pod.allocated) < pod.limit_bytes(name, pod.actual)
-            self.expect(is_decrease, "memory is held without a decrease", pod.uid, name, high)
-            self.expect(needed < high, "a hold throttles a program", pod.uid, name, high, needed)
-
-    def check_no_holds(self, when):
-        self.expect(not self.list_held(), f"memory is held {when}", [pod.uid for pod, _ in self.list_held()])
-
-    def check_timeout(self):
-        """A hold ends although the kubelet does nothing."""
-        self.agent.follow_memory(REPEAT_SECONDS + HOLD_SECONDS)  # each decrease now has a new attempt
-        self.agent.follow_memory(HOLD_SECONDS)
-        self.check_no_holds("after its time")
+        reclaimed = self.list_reclaimed()
+        for pod, container in self.node.list_running():
+            for name in (container, None):
+                directory = self.node.directory(pod, name)
+                self.expect(self.node.kernel.read(directory / "memory.high") == "max", "memory is held", pod.uid, name)
+                is_decrease = pod.limit_bytes(name, pod.allocated) < self.node.kernel.read_bytes(
+                    directory / "memory.max"
+                )
+                self.expect(is_decrease or not reclaimed[directory], "cache is dropped in vain", pod.uid, name)
 
     def check_decrease(self, pod):
-        """The kubelet's next attempt passes if the needed memory of each container is well below its new limit."""
+        """The kubelet's next attempt passes if each container fits well, unless an Event says that the agent has given up."""
         self.catch_up()
-        self.agent.follow_memory(REPEAT_SECONDS + HOLD_SECONDS)
+        self.agent.follow_memory(WATCH_SECONDS)
         needed = {name: self.node.kernel.measure(self.node.directory(pod, name))[0] for name in (*pod.running, None)}
         fits = all(size <= pod.limit_bytes(name, pod.allocated) // 2 for name, size in needed.items())
+        reasons = [event.reason for event in self.agent.events if event.pod.uid == pod.uid]
         self.apply_resize(pod)
-        self.expect(pod.error != BLOCKED or not fits, "page cache blocks a decrease", pod.uid)
+        is_explained = not fits or reasons[-1:] == ["CacheNotReclaimed"]
+        self.expect(pod.error != BLOCKED or is_explained, "page cache blocks a decrease", pod.uid)
 
     def check_resync(self):
         """A pass that reads every cgroup finds nothing that the shortcuts have missed."""
@@ -519,7 +520,6 @@ class JudgedNode:
         kubelet = discover_kubelet(self.config)
         reset_cgroups_for_kubelet(self.config, self.load_state(), kubelet, self.tell, apply_=True, access=self.access())
         self.expect_cpusets(before, "a rollback changes a cpuset")
-        self.check_no_holds("after a rollback")
         for pod, name in self.node.list_running():
             self.node.update(pod, name, cpuset_cpus=str(before[pod.uid, name][0]))
         self.expect_cpusets(before, "the kubelet's first update changes a cpuset")
@@ -527,7 +527,6 @@ class JudgedNode:
     def check_released(self, warnings):
         """Nothing confines or throttles a container, whatever follows. A warning may name a pod instead."""
         self.tell("warnings:", warnings)
-        self.check_no_holds("after a release")
         self.check_wait()
         self.expect(self.runtime_name == "cri-o" or not warnings, "a release leaves pods behind", warnings)
         for pod in list(self.node.pods.values()):

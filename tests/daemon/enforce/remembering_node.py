@@ -5,6 +5,7 @@ The behavior is that of kubelet 1.34, containerd 2.1 with runc 1.4, and systemd 
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shutil
@@ -46,18 +47,42 @@ def _format_quota(millis: int) -> str:
 
 
 class CachingKernel(ScriptedV2):
-    """A container uses the memory that it needs. One that reads files also fills its limits with page cache at once."""
+    """A container uses the memory that it needs. One that reads files also fills its limits with page cache.
+
+    Reclaimed cache returns only with `refill`. Like the real kernel, this one reclaims what it can, and then fails with EAGAIN.
+    """
 
     def __init__(self, root: Path) -> None:
         self.needed: dict[Path, int] = {}  # in bytes, by a container's directory
+        self.peaks: dict[Path, int] = {}  # an earlier usage
         self.readers: set[Path] = set()
+        self.ceilings: dict[Path, int] = {}  # the usage after a reclaim
         super().__init__(root, online=str(ALL_CPUS), possible=str(ALL_CPUS))
 
+    def mkdir(self, path: str | Path) -> None:
+        super().mkdir(path)
+        if self.linux >= (5, 19):
+            write_file(Path(path, "memory.reclaim"), "")
+
     def read(self, path: str | Path) -> str:
-        if not str(path).endswith(("/memory.current", "/memory.stat")):
+        if not str(path).endswith(("/memory.current", "/memory.stat", "/memory.peak")):
             return super().read(path)
-        needed, usage = self.measure(Path(path).parent)
-        return str(usage) if str(path).endswith("current") else f"anon {needed}\ninactive_file {usage - needed}"
+        directory = Path(path).parent
+        needed, usage = self.measure(directory)
+        peak = max(usage, self.peaks.get(directory, 0))
+        stat = f"anon {needed}\ninactive_file {usage - needed}"
+        return str({"memory.current": usage, "memory.peak": peak, "memory.stat": stat}[Path(path).name])
+
+    def write(self, path: str | Path, text: str) -> None:
+        super().write(path, text)
+        if Path(path).name == "memory.reclaim":
+            needed, usage = self.measure(Path(path).parent)
+            self.ceilings[Path(path).parent] = max(usage - int(text), needed)
+            if usage - int(text) < needed:
+                raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
+
+    def refill(self, size_bytes: int) -> None:
+        self.ceilings = {directory: ceiling + size_bytes for directory, ceiling in self.ceilings.items()}
 
     def read_bytes(self, path: Path) -> int:
         return int(self.read(path).replace("max", str(1 << 62)))
@@ -68,7 +93,7 @@ class CachingKernel(ScriptedV2):
         below = [self.measure(directory / name) for name in self.children(directory)]
         needed = self.needed.get(directory, 0) + sum(needed for needed, _ in below)
         wanted = limit if directory in self.readers else sum(usage for _, usage in below)
-        return needed, max(needed, min(wanted, limit))
+        return needed, max(needed, min(wanted, limit, self.ceilings.get(directory, limit)))
 
 
 class Cgroupfs:

@@ -19,8 +19,8 @@ from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
 from pinfold.daemon import loop
 from pinfold.daemon.decide.rules import ConfiguredRules
+from pinfold.daemon.enforce import memory_reclaimer
 from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator
-from pinfold.daemon.enforce.memory_holder import build_memory_holder
 from pinfold.daemon.gate import nri_connection
 from pinfold.daemon.gate import waits as start_waits
 from pinfold.daemon.inbox import ControlRequest, Inbox
@@ -34,6 +34,7 @@ from pinfold.startup.run import build_start_gate
 from pinfold.status.node_view import NodeSnapshots
 from pinfold.status.series import Counters
 from pinfold.support.process.bounded_calls import BoundedCalls
+from pinfold.support.process.worker import Worker
 from pinfold.support.servers.health import HealthChecks
 from tests.daemon.enforce.remembering_node import DirectBus, RememberingNode
 from tests.daemon.simulation import Disk
@@ -84,11 +85,13 @@ class SteppedAgent:
         self.publisher = publisher
         inputs = LoopInputs(sources=sources, rules=rules, gate=self.gate)
         outputs = LoopOutputs(publisher=publisher, health_checks=checks, counters=counters)
-        self.hold_seconds = 0.0  # the clock of the memory holds
-        self._is_holding = False
-        self.holder = build_memory_holder(config, enforcement, files, lambda: self.hold_seconds)
-        self.gate.check_updates(self.holder.check_update)
-        self._daemon = loop.Daemon(self.inbox, self.manager, enforcement, inputs, outputs, [self.holder])
+        self.events = []  # of the memory decreases
+        self._reclaim_seconds = 0.0
+        self._is_reclaiming = False
+        self.reclaimer = memory_reclaimer.MemoryReclaimer(
+            enforcement.hierarchy, enforcement.kubelet, files, self.events.append, lambda: self._reclaim_seconds
+        )
+        self._daemon = loop.Daemon(self.inbox, self.manager, enforcement, inputs, outputs, [self.reclaimer])
         node.on_report = self.inbox.notify
 
     # --- the process ---
@@ -101,7 +104,7 @@ class SteppedAgent:
         """Stop cleanly, as after SIGTERM."""
         self.inbox.stop()
         self._run(self._daemon.run)
-        self.holder.stop()
+        self.reclaimer.stop()
 
     def close(self) -> None:
         self.node.gate = None
@@ -140,7 +143,6 @@ class SteppedAgent:
     def release(self) -> list[str]:
         """Do both parts of `pinfold release --apply`, and return the warnings."""
         self.call("release", apply=True)
-        assert not self.holder.lift_all()
         with connect_to_runtime(self.config, self._kubelet) as runtime:
             return widen_stored_cpusets(self.config, self.manager.state, runtime, self._access)
 
@@ -159,19 +161,22 @@ class SteppedAgent:
                 return False
         return True
 
-    # --- the memory holds ---
+    # --- the memory decreases ---
 
     def follow_memory(self, seconds: float = 0.0) -> None:
-        """Let time pass, and let the thread of the memory holds work until it waits. The loop is busy meanwhile."""
-        if self._is_holding:
+        """Let time pass, and let the thread of each attempt work until it waits. The loop is busy meanwhile."""
+        if self._is_reclaiming:
             return
-        self.hold_seconds += seconds
-        was_busy, self.is_busy, self._is_holding = self.is_busy, True, True
+        self._reclaim_seconds += seconds
+        was_busy, self.is_busy, self._is_reclaiming = self.is_busy, True, True
         try:
-            while not (self.is_killed or self.holder.step()):
-                pass
+            for attempt in list(self.reclaimer.attempts.values()):
+                pause_seconds = 0.0
+                while attempt.worker.is_running and not attempt.worker.stopping.is_set() and pause_seconds == 0:
+                    pause_seconds = attempt.step()
+                    attempt.worker.is_running = pause_seconds is not None
         finally:
-            self.is_busy, self._is_holding = was_busy, False
+            self.is_busy, self._is_reclaiming = was_busy, False
         if self.is_killed:
             raise Killed
 
@@ -206,7 +211,16 @@ class SteppedAgent:
                     raise Killed
                 return call
 
+        class SteppedWorker(Worker):
+            """`follow_memory` does the work of its thread."""
+
+            is_running = False
+
+            def start(self):
+                self.is_running = True
+
         patch = self._stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(memory_reclaimer, "Worker", SteppedWorker)
         clock = SimpleNamespace(monotonic=lambda: self._now, perf_counter=time.perf_counter)
         for module in (loop, nri_connection, start_waits):
             patch.setattr(module, "time", clock)

@@ -129,7 +129,6 @@ class History(JudgedNode):
         if self.draw.random() < 0.5:
             with self.uninterrupted():
                 self.agent.stop()
-            self.check_no_holds("after a stop")
         else:
             self.agent.before_write = lambda subject: self.kill_by_chance(0.4)
             with suppress(Killed):
@@ -233,7 +232,7 @@ class History(JudgedNode):
             self.decide_resize(pod)
             self.apply(pod)
             self.catch_up()
-            self.draw.choices([self.follow_memory, self.check_timeout], [3, 1])[0]()
+            self.follow_memory()
 
     def allocate(self):
         if pod := self.choose_pod(lambda pod: "app" in pod.running and pod.error == BLOCKED):
@@ -281,7 +280,7 @@ class History(JudgedNode):
                 self.needs_resync = False
             self.check_all()
             self.check_wait_succeeds()
-            self.check_holds()
+            self.check_memory()
             if self.is_healthy and self.has_unseen_resize:
                 self.count_new_drift()
                 self.has_unseen_resize = False

@@ -20,7 +20,6 @@ from pinfold.enforcement.formats.nri import (
     NRIContainer,
     NRIError,
     Runtime,
-    UpdateRejectedError,
     WireMessage,
 )
 from pinfold.enforcement.runtime import nri as client
@@ -118,19 +117,6 @@ def test_create_container_response_includes_cgroup_settings(runtime: FakeRuntime
     updated = messages.UpdateContainerResponse.FromString(runtime.call("UpdateContainer", CREATE).payload)
     assert [each.linux.resources.cpu.cpus for each in updated.update] == ["2-3"]
     assert runtime.call("StateChange", START).payload == b""
-
-
-def test_update_is_rejected_by_its_memory_limit(runtime: FakeRuntime, recorder: Recorder) -> None:
-    def reject(event: ContainerEvent) -> None:
-        raise UpdateRejectedError(f"needs more than {event.memory_limit_bytes}")
-
-    recorder.handle_event = reject
-    request = messages.UpdateContainerRequest.FromString(CREATE)
-    request.linux_resources.CopyFrom(request.container.linux.resources)  # as containerd has encoded them
-    limit = request.linux_resources.memory.limit.value
-    runtime.shake_hands()
-    assert limit
-    assert runtime.call("UpdateContainer", request.SerializeToString()).status.message == f"needs more than {limit}"
 
 
 def test_reconnects_after_a_lost_connection(runtime: FakeRuntime, recorder: Recorder) -> None:

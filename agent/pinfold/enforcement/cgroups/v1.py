@@ -94,8 +94,10 @@ class CgroupV1:
         if usage is None or usage <= limit_bytes:
             return usage
         # Writing the limit reclaims the cache. If that is not enough, the write fails with EBUSY and kills nothing.
+        # cgroup v1 does not say which kernel memory is cache, such as dentries, so that write decides.
         stat = parse_counters(self._read("memory", group, "memory.stat"))
-        return max(usage - stat.get("total_active_file", 0) - stat.get("total_inactive_file", 0), 0)
+        kernel_bytes = self._read_int("memory", group, "memory.kmem.usage_in_bytes") or 0
+        return max(usage - stat.get("total_active_file", 0) - stat.get("total_inactive_file", 0) - kernel_bytes, 0)
 
     def read_limits(self, group: PurePosixPath) -> Limits:
         quota, memory = self._read_cpu_quota(group) or NO_LIMIT, self._read_memory_limit(group) or NO_LIMIT

@@ -45,6 +45,7 @@ from pinfold.enforcement.cgroups.files import (
     parse_counters,
     parse_cpuset_cached,
 )
+from pinfold.enforcement.rules.memory_reclaim import LEAST_CACHE_BYTES, subtract_cache
 from pinfold.enforcement.rules.pin_limits import CPU_QUOTA, MEMORY_HIGH, MEMORY_MAX, Limits
 from pinfold.model.cgroup_settings import (
     CFS_PERIOD_US,
@@ -64,7 +65,6 @@ _ROOT = PurePosixPath()
 _PROBE = PurePosixPath("pinfold-probe")
 _MAX_NARROWED_LEVELS = 4  # each level multiplies the writes, and a workload can nest its own cgroups
 _FILE_LISTS = ("active_file", "inactive_file")  # in memory.stat
-_RECLAIM_MARGIN_BYTES = 4 << 20  # for cache that is in use, if the kernel cannot be asked to reclaim it first
 
 
 class CgroupV2:
@@ -177,7 +177,7 @@ class CgroupV2:
         try:
             self._write(group, "memory.reclaim", str(usage - limit_bytes), CgroupAction.RECLAIM)
         except NoControllerError:  # before Linux 5.19
-            return max(self._read_usage_without_clean_cache(group), min(usage, needed + _RECLAIM_MARGIN_BYTES))
+            return max(self._read_usage_without_clean_cache(group), min(usage, needed + LEAST_CACHE_BYTES))
         except CgroupTimeoutError:
             raise
         except CgroupError:
@@ -418,12 +418,6 @@ class CgroupV2:
         raise NotEffectiveError(
             path, f"{accepted}; the parent cgroup has {self._read(group.parent, f'{file_name}.effective')!r}"
         )
-
-
-def subtract_cache(usage_bytes: int, memory_stat: Mapping[str, int]) -> int:
-    """Return the part of a cgroup's memory usage that the kernel cannot drop."""
-    # tmpfs, shared memory and locked pages count as `file` too, but are not on the two file lists.
-    return usage_bytes - sum(memory_stat.get(name, 0) for name in (*_FILE_LISTS, "slab_reclaimable"))
 
 
 def _parse_cpu_max(text: str | None) -> int | None:

@@ -13,7 +13,7 @@ import re
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import TypeVar
@@ -54,10 +54,6 @@ class NRIError(BadInputError):
 
 class CreationRejectedError(AgentError):
     """An error that makes the runtime fail a container's creation. The kubelet reports the message and retries."""
-
-
-class UpdateRejectedError(AgentError):
-    """An error that makes the runtime fail a container's update. The kubelet reports the message and retries."""
 
 
 class MuxConnection(enum.IntEnum):
@@ -206,8 +202,8 @@ def unknown_method(call: Call) -> bytes:
     return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNIMPLEMENTED, message=text)))
 
 
-def encode_creation_rejection(call: Call, error: CreationRejectedError | UpdateRejectedError) -> bytes:
-    """Return an error response that makes the runtime's CreateContainer or UpdateContainer call fail."""
+def encode_creation_rejection(call: Call, error: CreationRejectedError) -> bytes:
+    """Return an error response that makes the runtime's CreateContainer call fail."""
     return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNKNOWN, message=str(error))))
 
 
@@ -314,7 +310,6 @@ class ContainerEvent:
     container: the affected container. None for a pod event, or if the container name or pod UID is invalid in Kubernetes.
     has_validator: for a validation, whether the runtime's own validator is enabled, which enforces required plugins.
     sandbox_id: as in `NRIContainer`.
-    memory_limit_bytes: for UpdateContainer, the limit that it sets; 0 if it sets none.
     """
 
     event: Event
@@ -323,7 +318,6 @@ class ContainerEvent:
     container: NRIContainer | None
     has_validator: bool = False
     sandbox_id: str = field(default="", compare=False)
-    memory_limit_bytes: int = 0
 
 
 def read_configure(payload: bytes) -> Runtime:
@@ -437,8 +431,6 @@ def read_event(call: Call) -> ContainerEvent | None:
     if isinstance(request, nri.UpdateContainerRequest):  # a zero means "unchanged", and is not merged
         update = request.linux_resources.cpu
         request.container.linux.resources.cpu.MergeFrom(nri.LinuxCPU(quota=update.quota, period=update.period))
-        limit_bytes = request.linux_resources.memory.limit.value
-        return replace(_decode_event(event, request.pod, request.container), memory_limit_bytes=limit_bytes)
     return _decode_event(event, request.pod, request.container)
 
 

@@ -1,94 +1,72 @@
-"""The file `memory_holds`: the values that a hold during a memory decrease has replaced (checkpoints/FORMATS.md).
-
-It exists only while there are holds. It is not flushed, because only the end of all cgroups can lose an unflushed file.
-"""
+"""Lifts the memory limits that a killed agent of release 0.10.0 has recorded in `memory_holds` (checkpoints/FORMATS.md)."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from pinfold.checkpoints import file_names
-from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file
-from pinfold.enforcement.rules.memory_holds import HeldPod, MemoryHold
+from pinfold.checkpoints.files import FileOps, read_first_bytes
+from pinfold.enforcement.cgroups.files import CgroupFiles, cgroup_and_descendants
 from pinfold.errors import AgentError
 from pinfold.support.parsing.fields import Field, FieldError
 
-_SCHEMA = 1
 _MAX_BYTES = 4 << 20
+_UNLIMITED_BYTES = (1 << 63) - 1
+_STEP_BYTES = 32 << 20  # a hold has approached its value in such steps
 
 
 class MemoryHoldsError(AgentError):
-    """The `memory_holds` file is unreadable, damaged or too new."""
+    """The file `memory_holds` is damaged, or a limit in it cannot be lifted."""
 
     hint = "recreate the pods whose memory decrease was in progress, which may keep a lower limit, and delete the file"
 
 
-class MemoryHoldsFile:
-    """The `memory_holds` file in the state directory."""
-
-    def __init__(self, directory: Path, files: FileOps) -> None:
-        self.path = directory / file_names.MEMORY_HOLDS
-        self._files = files
-
-    def load(self) -> dict[str, HeldPod]:
-        """Return the held pods by UID. Raises MemoryHoldsError."""
-        try:
-            data = read_first_bytes(self._files, self.path, _MAX_BYTES)
-            if not data.strip(b"\0"):  # after a power failure
-                return {}
-            root = Field(json.loads(data))
-            if (schema := root["schema"].integer()) != _SCHEMA:
-                raise root["schema"].error(f"is {schema}, but this version supports only {_SCHEMA}")
-            return {uid: _decode_pod(pod) for uid, pod in root["pods"].entries()}
-        except (FileNotFoundError, NotADirectoryError):
-            return {}
-        except (OSError, ValueError, RecursionError, FieldError) as error:
-            raise MemoryHoldsError(f"{self.path} cannot be used: {error}") from error
-
-    def save(self, pods: Mapping[str, HeldPod]) -> None:
-        """Replace the file atomically, or remove it if there are no pods. Raises OSError."""
-        if pods:
-            content = {"schema": _SCHEMA, "pods": {uid: _encode_pod(pod) for uid, pod in pods.items()}}
-            replace_file(self._files, self.path, json.dumps(content).encode(), sync=False)
-        else:
-            with suppress(FileNotFoundError):
-                self._files.unlink(self.path)
+def lift_memory_holds(state_directory: Path, cgroup_root: Path, cgroups: CgroupFiles) -> None:
+    """Restore the limits and the OOM killers, and then delete the file. Raises MemoryHoldsError after it has tried each pod."""
+    path = state_directory / file_names.MEMORY_HOLDS
+    failures = []
+    try:
+        data = read_first_bytes(FileOps(), path, _MAX_BYTES).strip(b"\0")  # it is empty after a power failure
+        for _, pod in Field(json.loads(data))["pods"].entries() if data else ():
+            try:
+                _lift_pod(pod, cgroup_root, cgroups)
+            except (OSError, FieldError) as error:
+                failures.append(f"pod {pod['name'].text()}: {error}")
+        if not failures:
+            path.unlink()
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except (OSError, ValueError, RecursionError, FieldError) as error:
+        failures.append(str(error))
+    if failures:
+        raise MemoryHoldsError(f"the memory limits in {path} are not lifted: {'; '.join(failures)}")
 
 
-def _encode_pod(pod: HeldPod) -> Mapping[str, object]:
-    holds = [
-        {
-            "container": hold.container,
-            "directory": hold.directory,
-            "cgroupVersion": hold.cgroup_version,
-            "originalBytes": hold.original_bytes,
-            "heldBytes": hold.held_bytes,
-        }
-        for hold in pod.holds
-    ]
-    return {"name": pod.name, "directory": pod.directory, "withoutOOMKiller": pod.without_oom_killer, "holds": holds}
+def _lift_pod(pod: Field, root: Path, cgroups: CgroupFiles) -> None:
+    holds = sorted(pod["holds"].elements(), key=lambda hold: hold["container"].text())  # the pod's own limit first
+    has_disabled_oom_killer = False
+    for hold in holds:
+        is_v1 = hold["cgroupVersion"].count() == 1
+        has_disabled_oom_killer |= is_v1
+        file = f"{_locate(root, hold['directory'])}/{'memory.limit_in_bytes' if is_v1 else 'memory.high'}"
+        original_bytes, held_bytes = hold["originalBytes"].count(), hold["heldBytes"].count()
+        with suppress(FileNotFoundError):
+            found = cgroups.read(file)
+            # Any other value is a later one of the kubelet, or of systemd.
+            if found != "max" and int(found) in range(held_bytes, original_bytes, _STEP_BYTES):
+                cgroups.write(file, "max" if original_bytes == _UNLIMITED_BYTES else str(original_bytes))
+    if has_disabled_oom_killer:  # only now, or a program that waits at a hold would be killed
+        without_oom_killer = [_locate(root, each) for each in pod["withoutOOMKiller"].elements()]
+        for directory in cgroup_and_descendants(_locate(root, pod["directory"]), cgroups):
+            if directory not in without_oom_killer:
+                with suppress(FileNotFoundError):
+                    cgroups.write(f"{directory}/memory.oom_control", "0")
 
 
-def _decode_pod(pod: Field) -> HeldPod:
-    holds = tuple(
-        MemoryHold(
-            container=hold["container"].text(),
-            directory=_decode_directory(hold["directory"]),
-            cgroup_version=hold["cgroupVersion"].count(1),
-            original_bytes=hold["originalBytes"].count(),
-            held_bytes=hold["heldBytes"].count(),
-        )
-        for hold in pod["holds"].elements()
-    )
-    without_oom_killer = tuple(map(_decode_directory, pod["withoutOOMKiller"].elements()))
-    return HeldPod(pod["name"].text(), _decode_directory(pod["directory"]), without_oom_killer, holds)
-
-
-def _decode_directory(field: Field) -> str:
-    path = PurePosixPath(field.text())
+def _locate(root: Path, directory: Field) -> str:
+    path = PurePosixPath(directory.text())
     if path.is_absolute() or ".." in path.parts or not path.parts:
-        raise field.error("is not a path below the cgroup root")
-    return str(path)
+        raise directory.error("is not a path below the cgroup root")
+    return str(root / path)

@@ -5,7 +5,7 @@ write_plan.py orders the writes, verification.py checks the result, and drift.py
 
 | case | rules |
 | --- | --- |
-| the kubelet resizes a pod | kubelet_quotas.py, resize_writes.py, memory_holds.py, spec_quotas.py |
+| the kubelet resizes a pod | kubelet_quotas.py, resize_writes.py, memory_reclaim.py, spec_quotas.py |
 | the shared pool changes | inheritance.py, pool_followers.py |
 | a running program gets other CPUs | thread_affinity.py |
 | a container has no cgroup on the host | sandboxes.py |

@@ -61,7 +61,7 @@ class Subscriber(Protocol):
         """Handle one event while the runtime waits.
 
         For a container creation or update, return the settings to apply, if any.
-        Raises CreationRejectedError or UpdateRejectedError.
+        Raises CreationRejectedError.
         """
 
     def on_disconnected(self, error: NRIError) -> None:
@@ -181,7 +181,7 @@ class _Session:
             return nri.answer(call) if call.method in ("StateChange", "Shutdown") else nri.unknown_method(call)
         try:
             return nri.answer(call, self._handle_event(event))
-        except (nri.CreationRejectedError, nri.UpdateRejectedError) as error:
+        except nri.CreationRejectedError as error:
             return nri.encode_creation_rejection(call, error)
 
     def _handle_event(self, event: ContainerEvent) -> Message | None:
@@ -191,7 +191,7 @@ class _Session:
         """
         try:
             settings = self._subscriber.handle_event(event)
-        except (nri.CreationRejectedError, nri.UpdateRejectedError):
+        except nri.CreationRejectedError:
             raise
         except Exception as error:  # noqa: BLE001
             _log.error("an NRI event failed", exc_info=error)

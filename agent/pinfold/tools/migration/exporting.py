@@ -182,8 +182,8 @@ def reset_cgroups_for_kubelet(
     """Prepare the cgroups, and what systemd and the runtime have stored, for the kubelet's managers. Raises AgentError."""
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
     from pinfold.daemon.enforce.host_isolation import restore_host
-    from pinfold.daemon.enforce.memory_holder import lift_saved_holds
     from pinfold.daemon.release_cleanup import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+    from pinfold.enforcement.records.hold_record import MemoryHoldsError, lift_memory_holds
     from pinfold.tools.installation.unpin import keep_inherited_cpus, reset_parent_cpusets
 
     access = access or CgroupAccess()
@@ -193,8 +193,10 @@ def reset_cgroups_for_kubelet(
     for setting, why in host.failed.items():
         report(f"warning: not restored: {setting}: {why}")
     if apply_:
-        for subject, error in lift_saved_holds(config, access.kernel).items():
-            report(f"warning: not restored: {subject}: {error}; {error.hint}")
+        try:
+            lift_memory_holds(Path(config.state.directory), Path(config.enforcement.cgroupRoot), access.kernel)
+        except MemoryHoldsError as error:
+            report(f"warning: {error}; {error.hint}")
     online = read_machine(config).topology.all
     with connect_to_runtime(config, kubelet) as runtime:
         if apply_:

@@ -1,7 +1,8 @@
-"""Memory decreases that a fake kubelet refuses, with a real agent, real programs and the host's memory cgroups."""
+"""Memory decreases on cgroup v1 that a fake kubelet refuses, with a real agent, real programs and the host's cgroups."""
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
@@ -17,21 +18,13 @@ from pinfold.model.pod import QOSClass
 from tests.daemon.enforce.kubelet_node import KubeletNode, beside  # noqa: F401
 from tests.harness.cgroup_paths import pod_cgroup
 from tests.harness.waiting import wait_for_value, wait_until
+from tests.systemd.cache import REPOSITORY
 
 pytestmark = pytest.mark.real
 
 MIB = 1 << 20
 FIRST_MIB, FILE_MIB, NEW_MIB = 320, 240, 128
 ALLOCATE = f"{sys.executable} -IS -c 'b\"x\" * ({NEW_MIB + 64} << 20)'"
-KEEP_MOST = f'import signal; kept = b"x" * ({NEW_MIB * 2 // 3} << 20); signal.pause()'
-LOCK_FILE = """
-import ctypes, mmap, signal
-with open("file", "rb") as file:
-    pages = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
-assert ctypes.CDLL(None).mlockall(1) == 0
-print(flush=True)
-signal.pause()
-"""
 
 
 class Database:
@@ -66,7 +59,12 @@ class Database:
         listed = self.node.kubelet.pods["db"]
         (status,), (container,) = listed["status"]["containerStatuses"], listed["spec"]["containers"]
         status = status | {"allocatedResources": allocated, "resources": {"requests": actual, "limits": actual}}
-        error = {"type": "PodResizeInProgress", "status": "True", "reason": "Error", "message": "cannot decrease"}
+        error = {
+            "type": "PodResizeInProgress",
+            "status": "True",
+            "reason": "Error",
+            "message": "cannot decrease memory limits",
+        }
         conditions = [error] if allocated != actual else []
         return listed | {
             "spec": {"containers": [container | {"resources": {"requests": allocated, "limits": allocated}}]},
@@ -78,9 +76,16 @@ class Database:
             (group / "memory.limit_in_bytes").write_text(str(mib * MIB))
         self.report(mib, mib)
 
-    def hold(self) -> None:
-        self.report(NEW_MIB, FIRST_MIB)
-        wait_until(lambda: max(self.read("limit_in_bytes")) < NEW_MIB * MIB, self.node.agent.log)
+    def leave_hold_of_0_10_0(self) -> None:
+        """Kill the agent, and restore the file and the settings that release 0.10.0 has left at such a kill."""
+        self.node.agent.kill()
+        text = (REPOSITORY / "fixtures/stored-0.10.0/holds-v1/memory_holds").read_text()
+        for hold in json.loads(text)["pods"]["uid-db"]["holds"]:
+            group = self.container if hold["container"] else self.pod
+            text = text.replace(hold["directory"], str(group.relative_to("/sys/fs/cgroup")))
+            (group / "memory.oom_control").write_text("1")
+            (group / "memory.limit_in_bytes").write_text(str(hold["heldBytes"]))
+        (self.node.agent.state / "memory_holds").write_text(text)
 
     def read(self, name: str) -> list[int]:
         return [int((group / f"memory.{name}").read_text()) for group in (self.pod, self.container)]
@@ -99,101 +104,37 @@ class Database:
         assert (self.reader.poll(), self.count_oom_kills()) == (None, 0)
 
 
-class PodLevelDatabase(Database):
-    """Only the pod has a size. Its status is that of Kubernetes 1.35, which can resize such a pod."""
-
-    def describe(self, allocated_mib: int, actual_mib: int) -> dict[str, Any]:
-        listed = super().describe(allocated_mib, actual_mib)
-        (status,), (container,) = listed["status"]["containerStatuses"], listed["spec"]["containers"]
-        sizes = {key: status[key] for key in ("allocatedResources", "resources")}
-        inherited = {"allocatedResources": {}, "resources": {"limits": status["resources"]["limits"]}}
-        return listed | {
-            "spec": {"resources": container["resources"], "containers": [container | {"resources": {}}]},
-            "status": listed["status"] | sizes | {"containerStatuses": [status | inherited]},
-        }
-
-
 @pytest.fixture
-def db(request: pytest.FixtureRequest, beside: KubeletNode, tmp_path: Path) -> Iterator[Database]:  # noqa: F811
+def db(beside: KubeletNode, tmp_path: Path) -> Iterator[Database]:  # noqa: F811
     if beside.kubelet.hierarchy.version != 1:
         pytest.skip("tests/node_vm covers cgroup v2")
     with ExitStack() as stack:
-        yield getattr(request, "param", Database)(beside, tmp_path, stack)
+        yield Database(beside, tmp_path, stack)
 
 
-@pytest.mark.parametrize("db", [Database, PodLevelDatabase], indirect=True)
-def test_usage_of_a_reader_stays_below_the_new_limit_until_the_kubelet_has_written_it(db: Database) -> None:
-    db.hold()
-    assert db.start("cat file > /dev/null").wait() == 0
-    assert max(db.read("max_usage_in_bytes")) > FILE_MIB * MIB
-    assert max(db.read("usage_in_bytes")) < NEW_MIB * MIB
-    db.apply(NEW_MIB)
-    db.wait_for_limits(NEW_MIB)
-
-
-def test_hold_is_lifted_before_a_growing_program_reaches_it(db: Database) -> None:
-    db.hold()
-    db.start(f"exec {sys.executable} -IS -c '{KEEP_MOST}'")
-    db.node.agent.until_logged("the program has allocated more memory")
-    db.report(FIRST_MIB, FIRST_MIB)
-    db.wait_for_limits(FIRST_MIB)
-
-
-def test_program_that_allocates_more_than_the_new_limit_during_a_hold_survives(db: Database) -> None:
-    db.hold()
-    db.reader.send_signal(signal.SIGSTOP)  # its system calls fail if the allocation is faster than the agent
-    assert db.start(ALLOCATE).wait() == 0
-    db.report(FIRST_MIB, FIRST_MIB)
-    db.wait_for_limits(FIRST_MIB)
-
-
-def test_locked_cache_is_not_held(db: Database) -> None:
-    locker = db.start(f"exec {sys.executable} -IS -c '{LOCK_FILE}'")
-    assert locker.stdout.readline()
+def test_agent_changes_nothing_and_says_that_it_cannot_help(db: Database) -> None:
     db.report(NEW_MIB, FIRST_MIB)
-    db.node.agent.until_logged("resize-error")
+    db.node.agent.until_logged("only cgroup v2 on Linux 5.19 or later can reclaim cache")
     db.node.agent.control.call("look", {})
-    assert db.read("limit_in_bytes") == [FIRST_MIB * MIB] * 2
-    assert "holding memory" not in db.node.agent.log()
-    locker.kill()
-    db.hold()
+    assert db.node.agent.log().count("cannot complete the memory decrease") == 1
+    assert min(db.read("usage_in_bytes")) > FILE_MIB * MIB
+    db.wait_for_limits(FIRST_MIB)
 
 
-def test_program_survives_a_kill_of_the_agent_and_the_next_agent_lifts_the_hold(db: Database) -> None:
-    db.hold()
-    db.node.agent.kill()
+def test_program_that_waits_at_a_hold_of_0_10_0_continues_when_the_agent_starts(db: Database) -> None:
     db.reader.send_signal(signal.SIGSTOP)  # its system calls would fail at the hold
+    db.leave_hold_of_0_10_0()
     (db.pod / "restarted").mkdir()  # inherits the pod's disabled OOM killer
     program = db.start(ALLOCATE)
     wait_until(lambda: "under_oom 1" in (db.container / "memory.oom_control").read_text())
-    db.report(FIRST_MIB, FIRST_MIB)
     db.node.agent.start()
     assert program.wait() == 0
     db.wait_for_limits(FIRST_MIB)
-
-
-@pytest.mark.parametrize("end", ["stop", "release"])
-def test_nothing_is_held_once_a_stop_or_a_release_has_returned(db: Database, end: str) -> None:
-    db.hold()
-    if end == "stop":
-        db.node.agent.stop()
-    else:
-        db.node.agent.control.call("release", {"apply": True})
-    assert db.read("limit_in_bytes") == [FIRST_MIB * MIB] * 2
     assert not (db.node.agent.state / "memory_holds").exists()
-    db.wait_for_limits(FIRST_MIB)
 
 
-def test_increase_of_the_kubelet_that_a_step_of_the_hold_has_replaced_is_written_again(db: Database) -> None:
-    db.hold()
-    db.report(500, 500)
-    db.wait_for_limits(500)
-
-
-def test_oom_killer_that_was_disabled_before_the_hold_stays_disabled(db: Database) -> None:
-    (nested := db.container / "nested").mkdir()
-    (nested / "memory.oom_control").write_text("1")
-    db.hold()
-    db.node.agent.stop()
-    disabled = [path.parent for path in db.pod.rglob("memory.oom_control") if path.read_text().split()[1] == "1"]
-    assert disabled == [nested]
+def test_limit_that_the_kubelet_has_written_after_a_hold_of_0_10_0_stays(db: Database) -> None:
+    db.leave_hold_of_0_10_0()
+    db.apply(NEW_MIB)
+    db.node.agent.start()
+    db.wait_for_limits(NEW_MIB)

@@ -101,6 +101,7 @@ class Daemon:
             inputs.unix_clock,
             calls,
             get_runtime_containers=lambda: inputs.gate.reported.instances if inputs.gate is not None else {},
+            is_runtime_connected=lambda: inputs.gate is not None and inputs.gate.is_connected,
             features=self._features,
         )
         if inputs.gate is not None and enforcement.kubelet is not None:
@@ -386,6 +387,7 @@ class Daemon:
             if not self._outputs.publisher.observe_only:  # a preview is neither logged nor counted, and needs no repair
                 self._recorder.record_state_repairs()
                 self._record_decisions(before.state, decisions, time.perf_counter() - started)
+                self._recorder.report_displaced(seen.wanted)
                 self._features.call("devices", "events", self._devices.report_misaligned, self._outputs.announce)
             self._devices.follow_pods(seen.wanted)
         return decisions

@@ -9,7 +9,7 @@ from enum import StrEnum
 from pinfold.model.devices import NO_DEVICES, NodeDevices, PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.resource_claims import ClaimedDevice
-from pinfold.model.state import PodProblem, PodRecord, State
+from pinfold.model.state import PodProblem, PodRecord, StartCPUs, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.grants import ResizeReservation
@@ -67,6 +67,7 @@ class Decision:
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them
     cause: str = ""  # why a resize waits or has failed
+    start_cpus: StartCPUs = field(default_factory=StartCPUs)  # those that an admission took into account
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +155,8 @@ class Observation:
     # containers with running tasks; required only for pods that are deleted or replaced, have lost their CPUs,
     # or are standalone and hold more than their peak request
     alive: frozenset[ContainerKey] = frozenset()
+    # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
+    instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
     fresh_uids: Sequence[str] = ()  # random UIDs, one for each pod that has none
     now_seconds: float = 0.0  # Unix time
     hugepages: FreeHugepages | None = None  # the hugepages that are actually free; None if not read

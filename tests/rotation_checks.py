@@ -68,6 +68,13 @@ CHECKS = {
         ),
         runs_on_oldest=False,
     ),
+    "vm:programs": Check(
+        "12",
+        12,
+        "vm:kubelet",
+        ("agent/pinfold/daemon/enforce/memory_reclaimer.py", "tests/node_vm/inside_programs.py", "tests/programs/"),
+        runs_on_oldest=False,
+    ),
     "real-pages": Check(
         "2",
         10,
@@ -390,7 +397,7 @@ CHECKS = {
         ),
     ),
     "programs": Check(
-        "9",
+        "11",
         9,
         "cluster",
         ("agent/pinfold/daemon/gate/late_starts.py", "tests/e2e/test_programs.py", "tests/programs/"),

@@ -15,7 +15,7 @@ from pinfold.checkpoints.store import StateStore
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.node import POLLING
 from tests.harness.waiting import wait_until
-from tests.programs.catalog import NGINX, POSTGRESQL, REDIS
+from tests.programs.catalog import IO_URING, NGINX, POSTGRESQL, REDIS
 from tests.programs.history import SERVERS, STEPS, History, Kill, Setup, find_added_harm
 from tests.programs.root import install_programs
 
@@ -89,7 +89,7 @@ def run_history(cluster, *, has_pinfold=True, kill=None):
         if not has_pinfold:
             node.remove_agent()
         setup = Setup(
-            programs=(POSTGRESQL, NGINX, REDIS),
+            programs=(POSTGRESQL, NGINX, REDIS, IO_URING),  # OpenMP must lose its only CPU to the neighbor here
             image="busybox:1",
             usr=str(install_programs()),
             data=data,

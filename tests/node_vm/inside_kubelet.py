@@ -523,6 +523,11 @@ def after_reboot() -> Any:
 if __name__ == "__main__":
     from tests.node_vm.inside_memory import memory_with_pinfold, memory_without_pinfold
     from tests.node_vm.inside_page_cache import page_cache
+    from tests.node_vm.inside_programs import (
+        programs_with_killed_agent,
+        programs_with_pinfold,
+        programs_without_pinfold,
+    )
     from tests.node_vm.inside_rewrites import rewrites
     from tests.node_vm.inside_slices import slices
     from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
@@ -541,6 +546,9 @@ if __name__ == "__main__":
             memory_without_pinfold,
             memory_with_pinfold,
             page_cache,
+            programs_without_pinfold,
+            programs_with_pinfold,
+            programs_with_killed_agent,
             slices,
             ways_out,
             twin_cri,

@@ -45,7 +45,7 @@ def build_job(directory: Path, checks: Iterable[str]) -> Path:
     wheel = build_wheel(directory / "wheel")
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", f"--find-links={dependency_wheels()}"]
     run([*install, f"--python-version={PYTHON}", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)])
-    for name in ("systemd", "tests/node_vm", "tests/twin"):
+    for name in ("systemd", "tests/node_vm", "tests/programs", "tests/twin"):
         shutil.copytree(REPOSITORY / name, job / name)
     shutil.copy(REPOSITORY / "tests/harness/waiting.py", job / "tests/harness")
     (job / "checks").write_text(" ".join(checks))
@@ -67,7 +67,7 @@ def run_scenario(
     failed step under `error`.
 
     script: a module of this package that calls `guest.run_steps`.
-    files: copied to /job.
+    files: files and directories that are copied to /job.
     boots: the additional kernel arguments of the first boot, and of the second if there is one.
     guides: blocks of commands by name, which the guest reads with `guest.guide_blocks`.
     """
@@ -76,7 +76,16 @@ def run_scenario(
     (job / "run.sh").write_text(f"cd /job && exec python3 -u -m tests.node_vm.{script}\n")
     (job / "guides.json").write_text(json.dumps(guides or {}))
     for file in files:
-        shutil.copy(file, job)
+        run(
+            [
+                "cp",
+                "--recursive",
+                "--preserve=mode",
+                "--dereference" if file.is_file() else "--no-dereference",
+                str(file),
+                str(job),
+            ]
+        )
     try:
         return _boot(job, directory / "machine", boots, hardware)
     except EmulatorCrashError as error:

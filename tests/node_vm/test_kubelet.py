@@ -14,7 +14,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
 
 Then `inside_twin.py` runs the same seeded pods under the static kubelet and under pinfold.
 `inside_memory.py` fills a NUMA node, with and without pinfold. `inside_ways_out.py` resizes pods after pinfold has left.
-`inside_page_cache.py` lowers memory limits that are full of page cache.
+`inside_page_cache.py` lowers memory limits that are full of cache. `inside_programs.py` resizes real programs.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ from pathlib import Path
 import pytest
 
 from pinfold.model.cpuset import CPUSet
+from tests import rotation
 from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
 from tests.node_vm.inside_memory import CACHE_MIB, HUGE_MIB, PROGRAM_MIB
-from tests.node_vm.inside_page_cache import LAST_MIB, LAST_POD_LEVEL_MIB
+from tests.node_vm.inside_page_cache import ALONE, LAST_MIB, LAST_POD_LEVEL_MIB, WITH_SIDECARS
 from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.programs.history import find_added_harm
+from tests.programs.root import install_programs
 from tests.systemd.document import bash_blocks
 from tests.twin.allowances import count_cpus
 from tests.twin.allowed import ALLOWED, RELEASED, allow_inherited_cpus, compare_allowances, side_effects
@@ -74,7 +77,7 @@ def exact_quota(everything: Seen, event: str) -> list[Allowed]:
 
 
 @pytest.fixture(scope="module")
-def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Seen:
     directory = tmp_path_factory.mktemp("kubelet")
     (twin_pods := directory / "twin_pods.json").write_text(json.dumps(seeded_pods()))
     (twin_shape := directory / "twin_shape.json").write_text(json.dumps(SHAPE))
@@ -90,6 +93,9 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
         if os.environ.get("CI"):
             pytest.fail(str(missing))
         raise
+    if rotation.is_selected(pytestconfig, "vm:programs"):
+        (seeds := directory / "kill_seeds.json").write_text(os.environ.get("PINFOLD_KILL_SEEDS", "[10]"))
+        files += [seeds, install_programs()]
     (roll_back,) = bash_blocks("migration.md", "Roll back without the chart")
     guides = {
         "roll back": [roll_back.replace("--kubelet-version 1.36", f"--kubelet-version {packages.KUBERNETES_MINOR}")],
@@ -138,26 +144,40 @@ def test_component_restart_does_not_move_or_restart_containers(everything: Seen,
 
 
 @pytest.mark.exhaustive("page-cache")
-@pytest.mark.parametrize(
-    ("pod", "limits"),
-    [
-        ("db", [LAST_MIB, 64]),  # its init container has 64Mi
-        ("sidecar", [LAST_MIB, LAST_MIB, 2 * LAST_MIB]),
-        ("pod-level", [LAST_MIB, LAST_MIB, LAST_POD_LEVEL_MIB]),
-    ],
-)
-def test_memory_decrease_completes_while_programs_refill_the_page_cache(
-    everything: Seen, pod: str, limits: list[int]
-) -> None:
+@pytest.mark.parametrize("pod", [*ALONE, *WITH_SIDECARS])
+def test_memory_decrease_completes_if_only_cache_is_in_its_way(everything: Seen, pod: str) -> None:
     seen = step(everything, "page_cache")
+    containers = [LAST_MIB] if pod in ALONE else [LAST_MIB] * 2
+    limits = [*containers, LAST_POD_LEVEL_MIB if pod == "pod-level" else sum(containers)]
     assert (seen[pod]["limits"], seen[pod]["restarts"]) == (limits, 0)
-    assert (seen[pod]["stopped readers"], seen["kills"]) == ([], 0)
+    assert (seen[pod]["ended"], seen["kills"]) == ([], 0)
 
 
-@pytest.mark.exhaustive("page-cache")
-def test_program_that_outgrows_its_new_limit_during_a_hold_gets_its_memory(everything: Seen) -> None:
-    seen = step(everything, "page_cache")["db"]["allocation"]
-    assert (seen["high"], seen["events"]["oom_kill"]) == ("max", "0")
+@pytest.mark.exhaustive("vm:programs")
+def test_programs_are_unharmed_without_pinfold_and_their_cache_blocks_a_decrease(everything: Seen) -> None:
+    seen = step(everything, "programs_without_pinfold")
+    assert (any(seen["harm"].values()), seen["has decreased"]) == (False, False), seen
+
+
+@pytest.mark.exhaustive("vm:programs")
+def test_programs_are_no_worse_off_with_pinfold_and_get_the_decrease_that_fits(everything: Seen) -> None:
+    seen, without = step(everything, "programs_with_pinfold"), step(everything, "programs_without_pinfold")
+    assert (find_added_harm(seen["harm"], without["harm"]), seen["has decreased"]) == ([], True)
+
+
+@pytest.mark.exhaustive("vm:programs")
+def test_programs_are_no_worse_off_if_the_agent_is_killed(everything: Seen) -> None:
+    without = step(everything, "programs_without_pinfold")
+    for seed, seen in step(everything, "programs_with_killed_agent").items():
+        assert find_added_harm(seen["harm"], without["harm"]) == [], f"seed {seed}"
+
+
+@pytest.mark.exhaustive("vm:programs")
+@pytest.mark.parametrize("after", ["increase", "neighbor"])
+@pytest.mark.parametrize("program", ["OpenMP", "io_uring"])
+def test_new_threads_get_the_present_cpus_of_their_container(everything: Seen, program: str, after: str) -> None:
+    seen = step(everything, "programs_with_pinfold")["threads"][after]
+    assert {CPUSet.parse(cpus) for cpus in seen[program]} == {CPUSet.parse(seen["cpuset"])}
 
 
 @pytest.mark.parametrize("event", ["resize", "daemon-reload"])

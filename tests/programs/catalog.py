@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -37,7 +38,7 @@ class Program:
     ask: Callable[[socket.socket], None]
 
 
-def expect_line(request: bytes, expected: bytes) -> Callable[[socket.socket], None]:
+def expect_line(request: bytes, expected: bytes | tuple[bytes, ...]) -> Callable[[socket.socket], None]:
     """Return a client that needs this at the start of the response."""
 
     def ask(connection: socket.socket) -> None:
@@ -102,6 +103,21 @@ REDIS = Program(
     6379,
     expect_line(b"INCR requests\r\n", b":"),
 )
+# These two respond with the CPUs of the threads that have done the work.
+_CPU_LIST = tuple(b"%d" % digit for digit in range(10))
+OPENMP = Program("OpenMP", "exec /usr/local/bin/openmp_server 8081", 8081, expect_line(b"0\n", _CPU_LIST))
+IO_URING = Program("io_uring", "exec /usr/local/bin/ring_server 8082", 8082, expect_line(b"0\n", _CPU_LIST))
+
+
+def ask_for_cpus(programs: Sequence[Program], millis: int) -> dict[str, list[str]]:
+    """Let OPENMP and IO_URING work for this long, and return the CPUs of each thread at the end, by program."""
+    with ExitStack() as stack:
+        responses = {}
+        for program in programs:
+            connection = stack.enter_context(socket.create_connection(("127.0.0.1", program.port)))
+            connection.sendall(b"%d\n" % millis)
+            responses[program.name] = stack.enter_context(connection.makefile())
+        return {name: response.readline().split() for name, response in responses.items()}
 
 
 def describe_pgbench(rate: int) -> str:

@@ -115,7 +115,7 @@ class History:
         self._is_agent_dead = False
         self._cpu, self._mib = setup.cpus[0], FIRST_MIB
 
-    def run(self, steps: Sequence[str]) -> Harm:
+    def run(self, steps: Sequence[str], after_step: Callable[[str], None] = lambda step: None) -> Harm:
         restarts = {SERVERS: 0, LOAD: 0}
         for self._step in steps:
             self.harm[self._step] = {}
@@ -127,6 +127,7 @@ class History:
                 restarts[name] = self._node.read_container_status(name)["restartCount"]
                 if restarts[name] > before:  # a reboot counts as one
                     self._record(f"pod {name}, {restarts[name] - before} restarts", "restarted")
+            after_step(self._step)
         for name in restarts:
             self._node.delete(name)
         return self.harm

@@ -76,16 +76,10 @@ def run_scenario(
     (job / "run.sh").write_text(f"cd /job && exec python3 -u -m tests.node_vm.{script}\n")
     (job / "guides.json").write_text(json.dumps(guides or {}))
     for file in files:
-        run(
-            [
-                "cp",
-                "--recursive",
-                "--preserve=mode",
-                "--dereference" if file.is_file() else "--no-dereference",
-                str(file),
-                str(job),
-            ]
-        )
+        if file.is_dir():
+            shutil.copytree(file, job / file.name, symlinks=True)
+        else:
+            shutil.copy(file, job)
     try:
         return _boot(job, directory / "machine", boots, hardware)
     except EmulatorCrashError as error:

@@ -116,6 +116,10 @@ class Inbox:
             self._wakeup.release()
         return request
 
+    def is_empty(self) -> bool:
+        """Return whether neither a request nor a wakeup waits for the reconcile loop."""
+        return self._queue.empty()
+
     def is_loop_stalled(self) -> bool:
         """Return whether the reconcile loop has not looked at the inbox for much longer than an iteration takes."""
         return time.monotonic() - self._busy_since > _STALLED_SECONDS

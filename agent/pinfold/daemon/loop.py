@@ -226,6 +226,11 @@ class Daemon:
         is_resync_due = time.monotonic() >= self._next_resync_time()
         if is_notified or is_resync_due or time.monotonic() >= self._next_poll_time():
             self._run_iteration(resync=is_resync_due)
+        if is_resync_due:
+            self._enforcement.threads.begin_period(self._enforcement.located)
+        # This is no step of an iteration, because a container's start waits for those.
+        target = self._state_manager.snapshot.enforcement_target
+        self._features.call("threads", "check", self._enforcement.check_threads, target, self.inbox.is_empty)
 
     def _next_poll_time(self) -> float:
         """Return the monotonic time at which an iteration is due without any notification."""

@@ -20,13 +20,14 @@ class ScriptedThreads:
     """
 
     def __init__(self, kernel: ScriptedV2) -> None:
-        self.scheduler = Scheduler(self._get_affinity, self._set_affinity)
+        self.scheduler = Scheduler(self._get_affinity, self._set_affinity, kernel.linux < (6, 2))
         self.error = self.read_error = 0
         self.calls = 0
         self.before_call = lambda: None
         self.of_pid_1 = kernel.online
         self._groups: dict[int, Path] = {}
         self._requests: dict[int, CPUSet] = {}
+        self._forced: dict[int, CPUSet] = {}  # regardless of the cpuset
         self._next_id = 1000
         self.attach(kernel)
 
@@ -35,11 +36,13 @@ class ScriptedThreads:
         self._kernel, write = kernel, kernel.write
 
         def write_and_reset(path, text):
-            before = {thread: self.read_cpuset(thread) for thread in self._requests}
+            before = {thread: self.read_cpuset(thread) for thread in (*self._requests, *self._forced)}
             write(path, text)
             for thread, cpuset in before.items():
-                if kernel.linux < (6, 2) and self.read_cpuset(thread) != cpuset:
-                    del self._requests[thread]
+                if self.read_cpuset(thread) != cpuset:
+                    self._forced.pop(thread, None)
+                    if kernel.linux < (6, 2):
+                        self._requests.pop(thread, None)
 
         kernel.write = write_and_reset
 
@@ -51,11 +54,18 @@ class ScriptedThreads:
         self._list(group)
         return self._next_id
 
+    def start_ring_worker(self, group: Path, cpus: CPUSet) -> int:
+        """A thread of io_uring has these CPUs until its affinity is set, or its cpuset changes."""
+        self._forced[self._next_id + 1] = cpus
+        self._groups[self._next_id + 1] = group
+        return self.start(group)
+
     def clone(self, parent: int) -> int:
         return self.start(self._groups[parent], self._requests.get(parent))
 
     def end(self, thread: int) -> None:
         self._requests.pop(thread, None)
+        self._forced.pop(thread, None)
         self._list(self._groups.pop(thread))
 
     def read_cpuset(self, thread: int) -> CPUSet:
@@ -63,7 +73,7 @@ class ScriptedThreads:
 
     def read_affinity(self, thread: int) -> CPUSet:
         cpuset = self.read_cpuset(thread)
-        return self._requests.get(thread, cpuset) & cpuset or cpuset
+        return self._forced.get(thread) or self._requests.get(thread, cpuset) & cpuset or cpuset
 
     def _list(self, group: Path) -> None:
         threads = [str(thread) for thread, its_group in self._groups.items() if its_group == group]
@@ -83,6 +93,7 @@ class ScriptedThreads:
         self._fail(errno.ESRCH if thread not in self._groups else self.error)
         self._fail(0 if CPUSet.of(cpus) & self.read_cpuset(thread) else errno.EINVAL)
         self._requests[thread] = CPUSet.of(cpus)
+        self._forced.pop(thread, None)
 
     @staticmethod
     def _fail(number: int) -> None:

@@ -5,16 +5,23 @@ from __future__ import annotations
 import errno
 import random
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from itertools import count
 
 import pytest
 
+from pinfold.daemon.decide.node_rules import LoopOptions
+from pinfold.daemon.inbox import ControlRequest
 from pinfold.enforcement.passes.thread_follower import ThreadFollower
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet
+from pinfold.model.pod import Container, QOSClass
 from pinfold.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.enforce.scripted_threads import ScriptedThreads
+from tests.harness.nodes import named
 from tests.harness.start_gate import ID, gated, request
 from tests.harness.state_managers import T8, rules
+from tests.harness.waiting import wait_for_value, wait_until
 from tests.policies.nodes import managers, pod
 
 KEY = ContainerCgroup("db", "app", ID)
@@ -29,6 +36,7 @@ class Program:
     def __init__(self, folder, linux=(7, 3), cpu="4"):
         self.folder, self.linux, self.cpu = folder, linux, cpu
         self.threads = None
+        self.cpu_times = count(step=0.0)
         self.events, self.neighbors = [], []
         self._stack = ExitStack()
 
@@ -47,7 +55,7 @@ class Program:
                 for group in (self.group.parent, self.group):
                     node.kernel.write(group / "cpuset.cpus", "0-7")
                 self.found = [self.threads.start(self.group, cpus(text)) for text in finds]
-            node.cgroups.threads = ThreadFollower(node.cgroups.hierarchy, self.threads.scheduler)
+            node.cgroups.threads = ThreadFollower(node.cgroups.hierarchy, self.threads.scheduler, self.read_cpu_clock)
             node.kubelet.pods = [pod("db", cpu=self.cpu), *self.neighbors]
             node.kubelet.fields["db"] = {"running_containers": (KEY,), "restartable": ("app",)}
             node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
@@ -61,11 +69,33 @@ class Program:
         self.node.runtime.shake_hands(listing, timeout_millis=60_000)
         self.look()
 
+    def read_cpu_clock(self):
+        return next(self.cpu_times)
+
     def close(self):
         self._stack.close()
 
     def look(self):
         self.node.daemon.call("look", {})
+
+    def check_threads(self):
+        """Run one period's check while the loop is idle."""
+        self.look()
+        cgroups = self.node.cgroups
+        cgroups.threads.begin_period(cgroups.located)
+        self.look()  # the loop checks after each request, unless another one waits
+        wait_until(lambda: not cgroups.threads._unchecked)
+        self.look()
+
+    def add_shared_pod(self, uid, instance):
+        """Start a BestEffort pod, and return its container's cgroup."""
+        key = ContainerCgroup(uid, "app", instance)
+        group = self.node.create_cgroup(uid, QOSClass.BEST_EFFORT, instance)
+        self.node.kubelet.instances = {**self.node.kubelet.instances, instance: replace(key, instance="")}
+        listed = named(uid, Container("app"))
+        listed = replace(listed, status=replace(listed.status, qos_class=QOSClass.BEST_EFFORT))
+        self.node.list_pod(listed, running_containers=(key,))
+        return group
 
     def resize(self, cpu):
         self.cpu = cpu
@@ -286,6 +316,157 @@ def test_threads_of_another_pid_namespace_are_not_taken_for_the_agent(tmp_path):
         assert "host's PID namespace" in db.status()["enforcementReason"]
 
 
+def test_thread_keeps_requested_cpus_that_its_container_has_gained(tmp_path):
+    """It has the whole cpuset afterward, like a thread that an older kernel has reset."""
+    with running(tmp_path, cpu="2") as db:
+        db.start_agent(rules(managers(T8, reserved="0,1")))
+        thread = db.start_thread(cpus("2-7"))
+        assert db.affinity(thread) == cpus("2")
+        db.node.daemon.call("repair", {"apply": True, "directory": str(tmp_path / "state")})
+        assert (len(db.cpuset), db.affinity(thread)) == (2, db.cpuset)
+
+
+# --- the periodic check ---
+
+
+@KERNELS
+@pytest.mark.parametrize("restarts", [False, True], ids=["same agent", "restarted agent"])
+def test_new_thread_that_requests_the_first_cpus_gets_the_present_ones_and_bound_threads_stay(
+    tmp_path, linux, restarts
+):
+    with running(tmp_path, linux, "2") as db:
+        first = db.cpuset
+        db.resize("5")
+        if restarts:
+            db.start_agent()
+        new = db.start_thread(first)
+        bound = {db.start_thread(each): each for each in (cpus("1"), cpus("5"), cpus("1-3"), db.cpuset - first)}
+        db.check_threads()
+        assert (db.affinity(new), db.status()["enforcement"]) == (db.cpuset, "applied")
+        assert {thread: db.affinity(thread) for thread in bound} == bound
+
+
+def test_thread_that_has_only_the_rest_of_the_first_cpus_gets_the_present_ones(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        first = db.cpuset
+        db.start_agent(rules(managers(T8, reserved=f"0,{min(first)}")))
+        db.node.daemon.call("repair", {"apply": True, "directory": str(tmp_path / "state")})
+        thread = db.start_thread(first)
+        assert len(db.affinity(thread)) == 1
+        db.check_threads()
+        assert len(db.affinity(thread)) == 2
+
+
+def test_program_that_binds_a_thread_to_each_cpu_after_an_increase_from_one_keeps_them_all(tmp_path):
+    with running(tmp_path, cpu="1") as db:
+        db.resize("3")
+        bound = {db.start_thread(CPUSet.of([cpu])): CPUSet.of([cpu]) for cpu in db.cpuset}
+        db.check_threads()
+        assert {thread: db.affinity(thread) for thread in bound} == bound
+
+
+def test_thread_with_the_first_cpus_is_not_reported_as_bound_in_the_next_resize(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        first = db.cpuset
+        db.resize("4")
+        thread = db.start_thread(first)
+        db.resize("1")
+        db.resize("3")
+        assert (db.affinity(thread), db.messages()) == (db.cpuset, [])
+
+
+def test_first_cpus_of_an_earlier_instance_release_no_thread(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        first = db.cpuset
+        db.resize("4")
+        key = ContainerCgroup("db", "app", "d" * 64)
+        db.group = db.node.create_cgroup("db", instance=key.instance)
+        db.node.kubelet.instances = {key.instance: ContainerCgroup("db", "app")}
+        db.node.list_pod(pod("db", cpu="4"), running_containers=(key,))
+        bound, worker = db.start_thread(first), db.threads.start_ring_worker(db.group, cpus("0-7"))
+        db.check_threads()
+        assert (db.affinity(bound), db.affinity(worker)) == (first, db.cpuset)
+
+
+@pytest.mark.parametrize("given", ["0-7", "1"], ids=["all CPUs", "only a CPU of the neighbor"])
+def test_ring_worker_of_a_shared_pod_leaves_the_exclusive_cpus(tmp_path, given):
+    with running(tmp_path, cpu="2") as db:
+        group = db.add_shared_pod("store", "d" * 64)
+        worker, bound = db.threads.start_ring_worker(group, cpus(given)), db.threads.start(group, cpus("0"))
+        db.check_threads()
+        assert (db.affinity(worker), db.affinity(bound)) == (cpus("0-7") - db.cpuset, cpus("0"))
+
+
+def test_check_sets_no_affinity_if_all_threads_are_right(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        db.start_thread()
+        db.threads.before_call = pytest.fail
+        db.check_threads()
+        assert db.threads.calls == 1
+
+
+@pytest.mark.parametrize(("error", "remedy"), [(errno.EPERM, "CAP_SYS_NICE"), (errno.EINVAL, "turn off io_uring")])
+def test_container_is_not_applied_while_a_stray_thread_cannot_be_moved(tmp_path, error, remedy):
+    with running(tmp_path, cpu="2") as db:
+        worker = db.threads.start_ring_worker(db.group, cpus("0-7"))
+        db.threads.error = error
+        db.check_threads()
+        status = db.status()
+        assert status["enforcement"] == "not applied"
+        assert f"thread {worker} did not follow the cpuset: it may use CPUs 0-7, not 1-2" in status["enforcementReason"]
+        assert remedy in status["enforcementReason"]
+        db.threads.end(worker)
+        db.check_threads()
+        assert db.status()["enforcement"] == "applied"
+
+
+def test_check_does_not_mark_a_container_whose_threads_it_cannot_see(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        (db.group / "cgroup.threads").write_text("0\n0\n")
+        db.check_threads()
+        assert (db.threads.calls, db.status()["enforcement"]) == (0, "applied")
+
+
+def test_loop_checks_in_each_period(tmp_path):
+    with running(tmp_path, cpu="2", under=rules(options=LoopOptions(resync_seconds=0.02))) as db:
+        for _ in range(2):
+            worker = db.threads.start_ring_worker(db.group, cpus("0-7"))
+            wait_for_value(lambda worker=worker: db.affinity(worker), db.cpuset)
+
+
+def start_workers_in_three_containers(db):
+    groups = [db.group, db.add_shared_pod("a", "a" * 64), db.add_shared_pod("b", "b" * 64)]
+    return [db.threads.start_ring_worker(group, cpus("0-7")) for group in groups]
+
+
+def test_request_that_arrives_during_the_check_is_handled_before_the_next_container(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        start_workers_in_three_containers(db)
+        requests, were_handled = [], []
+
+        def submit():
+            were_handled.append(all(each.response.done() for each in requests))
+            requests.append(ControlRequest("look", {}))
+            db.node.inbox.submit(requests[-1])
+
+        db.threads.before_call = submit
+        db.check_threads()
+        assert were_handled == [True] * 3
+
+
+def test_check_that_has_used_its_time_continues_in_later_periods(tmp_path):
+    with running(tmp_path, cpu="2") as db:
+        workers = start_workers_in_three_containers(db)
+        db.cpu_times = count(step=0.05)  # each container takes the time of nearly two periods
+        strays = []
+        for _ in range(4):
+            db.node.cgroups.threads.begin_period(db.node.cgroups.located)
+            db.look()
+            wait_until(lambda: db.node.cgroups.threads._seconds_left <= 0)
+            strays.append(sum(db.affinity(each) == cpus("0-7") for each in workers))
+        assert strays == [2, 1, 1, 0]
+
+
 # --- late starts ---
 
 
@@ -332,7 +513,7 @@ def test_owner_learns_that_a_late_start_has_lost_a_bound_cpu(tmp_path):
 def test_threads_have_the_right_cpus_after_each_step_of_a_history(tmp_path, linux, seed):
     chance = random.Random(seed)
     with running(tmp_path, linux, "2") as db:
-        followers, bound = [], {}
+        first, followers, bound = db.cpuset, [], {}
         for step in range(25):
             before, was_exclusive, told = db.cpuset, "m" not in db.cpu, len(db.messages())
             if was_exclusive:  # in the shared pool, a program is on its own, as under the static kubelet
@@ -340,6 +521,9 @@ def test_threads_have_the_right_cpus_after_each_step_of_a_history(tmp_path, linu
                 if len(before) > 1:
                     cpu = CPUSet.of([chance.choice(list(before))])
                     bound[db.start_thread(cpu)] = cpu
+            for thread in [thread for thread, cpu in bound.items() if cpu == first & before]:
+                db.threads.end(thread)  # nothing tells it from a thread that has requested the first CPUs
+                del bound[thread]
             size = chance.choice(["1", "2", "3", "4", "5", "1500m"])
             match chance.choice(["resize", "resize", "resize without the agent", "neighbor"]):
                 case "resize":
@@ -361,4 +545,10 @@ def test_threads_have_the_right_cpus_after_each_step_of_a_history(tmp_path, linu
                 bound = {thread: cpu for thread, cpu in bound.items() if thread not in losers}
             assert {db.affinity(thread) for thread in followers} <= {db.cpuset}, step
             assert {thread: db.affinity(thread) for thread in bound} == bound, step
+            strays = [db.threads.start_ring_worker(db.group, chance.choice([first, cpus("0-7")]))]
+            if len(first & db.cpuset) > 1:
+                strays.append(db.start_thread(first))
+            db.check_threads()
+            assert {db.affinity(thread) for thread in strays} == {db.cpuset}, step
+            assert all(db.affinity(thread) == cpu or cpu == first & db.cpuset for thread, cpu in bound.items()), step
             assert db.status()["enforcement"] == "applied", step

@@ -1,4 +1,4 @@
-"""Sets the affinities of a container's threads when its exclusive CPUs change, as `thread_affinity` decides.
+"""Sets the affinities of a container's threads when its exclusive CPUs change, and periodically, as `thread_affinity` decides.
 
 A change of the shared pool involves no thread, so the start of a neighbor does not depend on their number.
 """
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupGoneError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
-from pinfold.enforcement.rules.thread_affinity import CpusetChange, describe_stuck_threads
+from pinfold.enforcement.rules.thread_affinity import CpusetChange, describe_stuck_threads, resets_affinities
 from pinfold.model.cpuset import CPUSet
 
 _OTHER_NAMESPACE = 0  # in a cgroup's list, for a thread that the agent cannot see; in a system call, the caller itself
@@ -29,6 +29,7 @@ class Scheduler(NamedTuple):
 
     get_affinity: Callable[[int], Set[int]] = os.sched_getaffinity
     set_affinity: Callable[[int, Iterable[int]], None] = os.sched_setaffinity
+    resets_affinities: bool = resets_affinities(os.uname().release)
 
 
 @dataclass(slots=True)
@@ -56,9 +57,12 @@ class ThreadMove:
         Afterward would be too late: a request that shares no CPU with the cpuset is invisible, and the agent may be killed.
         """
         with suppress(CgroupError):  # `finish` tries again
-            for affinity, threads in self._read_new_threads().items():
-                self.counts[affinity] += len(threads)
-                self._follow(self.change, affinity, threads)
+            self._follow(self.change, self._read_new_threads())
+
+    def check(self) -> str:
+        """Release the threads without a write of the cpuset. Return why a thread lacks its CPUs, or "" if none is known to."""
+        self.release()
+        return (self.finish() or "") if self._errors else ""
 
     def finish(self) -> str | None:
         """Bind the other threads again if the kernel has reset them, and release those that have started meanwhile.
@@ -72,9 +76,7 @@ class ThreadMove:
             return ""
         except CgroupError as error:
             return f"its threads cannot be listed: {error}"
-        since_write = replace(self.change, before=cpuset)
-        for affinity, threads in new_threads.items():
-            self._follow(since_write, affinity, threads)
+        self._follow(replace(self.change, before=cpuset), new_threads)
         stuck = self._restore_bindings(cpuset)
         if cpuset != self.change.after:
             return None
@@ -85,20 +87,23 @@ class ThreadMove:
         if not stuck:
             return ""
         first = min(stuck)
-        return describe_stuck_threads(stuck, self._to_check[first], str(self._errors[first].strerror))
+        return describe_stuck_threads(stuck, self._to_check[first], self._errors[first])
 
     def read_inherited_affinity(self) -> CPUSet:
         """Return the affinity of PID 1, which the runtime can pass on to a container."""
         return next(iter(self._read_affinities([1])), self.online)
 
-    def _follow(self, change: CpusetChange, affinity: CPUSet, threads: Sequence[int]) -> None:
+    def _follow(self, change: CpusetChange, by_affinity: Mapping[CPUSet, Sequence[int]]) -> None:
         """Release these threads, or remember their CPUs."""
-        unsettled = threads
-        if change.releases(affinity):
-            # The request outlasts the agent, so it includes the CPUs that are offline now.
-            all_cpus = tuple({*self.online, *range(os.sysconf("SC_NPROCESSORS_CONF"))})
-            unsettled = [thread for thread in threads if not self._set_affinity(thread, all_cpus)]
-        self._to_check.update(dict.fromkeys(unsettled, change.decide_affinity(affinity)))
+        self.counts.update({affinity: len(threads) for affinity, threads in by_affinity.items()})
+        for affinity, threads in by_affinity.items():
+            if change.releases(affinity, self.counts):
+                # The request outlasts the agent, so it includes the CPUs that are offline now.
+                all_cpus = tuple({*self.online, *range(os.sysconf("SC_NPROCESSORS_CONF"))})
+                failed = [thread for thread in threads if not self._set_affinity(thread, all_cpus)]
+                self._to_check.update(dict.fromkeys(failed, change.after))
+            else:
+                self._to_check.update(dict.fromkeys(threads, affinity & change.after or change.after))
 
     def _restore_bindings(self, cpuset: CPUSet) -> dict[int, CPUSet]:
         """Return the affinities of the threads that lack their CPUs because a system call has failed."""
@@ -108,7 +113,8 @@ class ThreadMove:
                 wanted = self._to_check[thread]
                 if affinity == wanted:
                     continue
-                was_reset = affinity == cpuset  # with any other affinity, the program has just chosen it
+                # With any other affinity or kernel, the program has chosen it, perhaps before the cpuset had these CPUs.
+                was_reset = affinity == cpuset and self.scheduler.resets_affinities
                 if was_reset and self._set_affinity(thread, wanted):
                     continue
                 if thread in self._errors:

@@ -1,12 +1,17 @@
-"""Makes running programs follow their containers' exclusive CPUs, in each pass that changes them."""
+"""Makes running programs follow their containers' exclusive CPUs, in each pass that changes them.
+
+A periodic check applies the same rule to the threads of all containers, including shared ones.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
+from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.thread_writer import Scheduler, ThreadMove
 from pinfold.enforcement.passes.reader import Located
@@ -24,6 +29,10 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.policies.pods.qos import has_qos_cgroup
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
+# The CPU time for the check in each period, which is 0.3% of the default period. Reading a thread takes longer on a machine
+# with more CPUs, so no number of threads would be right everywhere. The other containers follow in the next period.
+_CHECK_SECONDS = 0.03
+
 
 class _Placement(NamedTuple):
     """What a change of the shared pool leaves unchanged about a container's CPUs."""
@@ -35,14 +44,19 @@ class _Placement(NamedTuple):
 class ThreadFollower:
     """Used only by the reconcile loop."""
 
-    def __init__(self, hierarchy: Hierarchy | None, scheduler: Scheduler) -> None:
+    def __init__(
+        self, hierarchy: Hierarchy | None, scheduler: Scheduler, cpu_clock: Callable[[], float] = time.thread_time
+    ) -> None:
         # The containers whose threads have not followed yet, with their earlier exclusive CPUs. `late_starts` saves them.
         self.behind: dict[ContainerCgroup, CPUSet] = {}
         self._hierarchy = hierarchy
         self._scheduler = scheduler
         self._placements: dict[ContainerCgroup, _Placement] = {}  # as of each container's last pass
-        self._reasons: dict[ContainerCgroup, str] = {}  # for the containers in `behind`
+        self._reasons: dict[ContainerCgroup, str] = {}  # why a container's threads lack their CPUs, or ""
         self._lost: dict[ContainerCgroup, LostBindings] = {}
+        self._cpu_clock = cpu_clock
+        self._unchecked: list[ContainerCgroup] = []  # the rest of the current round of the periodic check
+        self._seconds_left = 0.0  # for that check; negative after a container with many threads
 
     @contextmanager
     def following(
@@ -73,8 +87,7 @@ class ThreadFollower:
         if self._hierarchy is None or wanted.settings.cpus is None or record is None or has_qos_cgroup(record.pod):
             return None
         groups, paths = located.seen.groups, located.seen.paths
-        leaf = inner if (inner := replace(key, inner=True)) in groups else key
-        if leaf not in groups:
+        if (leaf := _find_leaf(key, located)) is None:
             return None
         before, after = groups[leaf].effective, wanted.settings.cpus
         reserved = target.state.policy.reserved_cpus
@@ -96,7 +109,11 @@ class ThreadFollower:
 
         is_found_unpinned = last is None and not exclusive_before and admitted_by_kubelet(record.source)
         change = CpusetChange(
-            before=before, after=after, exclusive_before=exclusive_before, is_found_unpinned=is_found_unpinned
+            before=before,
+            after=after,
+            exclusive_before=exclusive_before,
+            first=_get_first_cpus(target, key),
+            is_found_unpinned=is_found_unpinned,
         )
         move = ThreadMove(self._hierarchy, self._scheduler, paths[leaf], change, target.machine.topology.all)
         self.behind[key] = exclusive_before
@@ -106,13 +123,47 @@ class ThreadFollower:
             self._lost[key] = lost
         return move
 
+    def begin_period(self, located: Located) -> None:
+        """Give `check` its time for a period, and all containers if it has finished its round."""
+        self._seconds_left = min(self._seconds_left + _CHECK_SECONDS, _CHECK_SECONDS)
+        self._unchecked = self._unchecked or list(located.tasks)
+
+    def check(self, target: EnforcementTarget, intents: Intents, located: Located, is_idle: Callable[[], bool]) -> bool:
+        """Release the stray threads of one container after another. Return whether a verdict is now outdated.
+
+        is_idle: returns whether nothing waits for the loop. If something does, the next call continues.
+        """
+        is_outdated = False
+        while self._unchecked and self._seconds_left > 0 and is_idle():
+            key, started = self._unchecked.pop(), self._cpu_clock()
+            if key in located.tasks and key not in self.behind:  # a pass repeats the move of one that is behind
+                reason = self._check_container(target, key, intents.of(key), located)
+                is_outdated |= reason != self._reasons.get(key, "")
+                self._reasons[key] = reason
+            self._seconds_left -= self._cpu_clock() - started
+        return is_outdated
+
+    def _check_container(
+        self, target: EnforcementTarget, key: ContainerCgroup, wanted: Intent, located: Located
+    ) -> str:
+        leaf, after = _find_leaf(key, located), wanted.settings.cpus
+        if self._hierarchy is None or leaf is None or after is None or not located.tasks[key].is_managed:
+            return ""
+        group = located.seen.paths[leaf]
+        try:
+            before = self._hierarchy.read_effective_cpuset(group)[0]  # `located` is from before the last writes
+        except CgroupError:  # a pass reports it
+            return ""
+        change = CpusetChange(before=before, after=after, first=_get_first_cpus(target, key))
+        return ThreadMove(self._hierarchy, self._scheduler, group, change, target.machine.topology.all).check()
+
     def correct_verdicts(
         self, verdicts: Mapping[ContainerCgroup, ContainerVerdict]
     ) -> Mapping[ContainerCgroup, ContainerVerdict]:
         """Return the verdicts, in which a container is not `applied` if its threads have not followed."""
         corrected = {}
-        for key in self.behind:
-            if key in verdicts and (reason := self._reasons.get(key)):
+        for key, reason in self._reasons.items():
+            if reason and key in verdicts:
                 corrected[key] = ContainerVerdict(EnforcementStatus.NOT_APPLIED, reason)
         return {**verdicts, **corrected} if corrected else verdicts
 
@@ -125,4 +176,19 @@ class ThreadFollower:
         """Forget the other containers. One that is behind stays with its pod, because a new agent finds it only later."""
         self._placements = {key: each for key, each in self._placements.items() if key in running}
         self.behind = {key: cpus for key, cpus in self.behind.items() if key.pod in pods}
-        self._reasons = {key: reason for key, reason in self._reasons.items() if key in self.behind}
+        self._reasons = {key: reason for key, reason in self._reasons.items() if key in self.behind or key in running}
+
+
+def _find_leaf(key: ContainerCgroup, located: Located) -> ContainerCgroup | None:
+    """Return the cgroup that has the container's threads, unless it could not be read."""
+    for leaf in (replace(key, inner=True), key):
+        if leaf in located.seen.groups:
+            return leaf
+    return None
+
+
+def _get_first_cpus(target: EnforcementTarget, key: ContainerCgroup) -> CPUSet:
+    """Return the cpuset with which the container started; empty if no decision has recorded it yet."""
+    record = target.state.pods.get(key.pod)
+    start = record.starts.get(key.container) if record is not None else None
+    return start.cpus if start is not None and key.instance in ("", start.instance) else CPUSet()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -18,6 +17,7 @@ from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles, parse_cpuset_cached
 from pinfold.enforcement.cgroups.v2 import CgroupV2
 from pinfold.enforcement.rules.systemd_units import is_workload_cgroup
+from pinfold.enforcement.rules.thread_affinity import resets_affinities
 from pinfold.errors import AgentError
 from pinfold.isolation.rules.cpus import DEFAULT_IRQ, AffinitySetting, Key, contains_workload_cgroup
 from pinfold.isolation.rules.targets import IsolationTarget
@@ -33,7 +33,6 @@ HOST_MOUNTS = "run/pinfold-host"
 _IRQS, _WORKQUEUES = "proc/irq", "sys/devices/virtual/workqueue"
 _SEARCH_DEPTH = 6  # for the cgroups of pods
 _GONE = (errno.ENOENT, errno.ENODEV)
-_KEEPS_AFFINITY = (6, 2)  # the first Linux version in which a task keeps its CPU affinity when its cpuset changes
 
 
 class HostSettingError(AgentError):
@@ -224,8 +223,7 @@ class HostSettings:
     def resets_affinity(self) -> bool:
         """Return whether this kernel replaces the CPU affinity of a cpuset's tasks when the cpuset changes."""
         with suppress(OSError):
-            if found := re.match(r"(\d+)\.(\d+)", self._files.read(f"{self.root}/proc/sys/kernel/osrelease")):
-                return (int(found[1]), int(found[2])) < _KEEPS_AFFINITY
+            return resets_affinities(self._files.read(f"{self.root}/proc/sys/kernel/osrelease"))
         return False
 
     def read_boot_isolated_cpus(self) -> CPUSet:

@@ -5,8 +5,8 @@ BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
 # The pinned Helm version is installed with micromamba. `generate` prefers it, and the other targets prefer the one on PATH.
 PINNED_HELM = $(addsuffix /helm,$(shell test ! -x $(BIN)/python || $(BIN)/python -m tests.e2e.packages helm))
-DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs iproute2 iptables lintian \
-	mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
+DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs gcc iproute2 iptables \
+	libc6-dev libomp5-14 liburing-dev lintian mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
 # Tests marked `real` that can run beside a cluster.
 TOOLS := tests/chart tests/docs/test_alerts.py tests/docs/test_monitoring.py tests/parts/scheduler tests/commands/test_kubectl.py tests/release tests/status/test_page_real.py tests/systemd
 

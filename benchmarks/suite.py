@@ -46,6 +46,7 @@ BENCHMARKS = {
     "restart": "restart until ready, allocations unchanged",
     "idle": "memory, CPU and wake-ups of the chart's idle agent with 250 pods, beside the previous release (root)",
     "idle_cgroups": "CPU of an idle agent that checks the cgroups of 250 pods (root)",
+    "idle_threads": "CPU of an idle agent that checks 20,000 threads in 250 pods, beside the previous release (root)",
     "idle_beside": "wake-ups of an idle agent on a Kubernetes node, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",

@@ -13,7 +13,7 @@ from __future__ import annotations
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -134,7 +134,13 @@ def with_plain_cpusets(mounts: Path, hierarchy: Hierarchy, parent: PurePosixPath
 
 
 def run_pod(
-    hierarchy: Hierarchy, parent: PurePosixPath, number: int, stack: ExitStack, *, is_exclusive: bool
+    hierarchy: Hierarchy,
+    parent: PurePosixPath,
+    number: int,
+    stack: ExitStack,
+    *,
+    is_exclusive: bool,
+    command: Sequence[str] = ("sleep", "3600"),
 ) -> dict[str, Any]:
     """Create a pod's cgroups and processes, and return the pod."""
     listed = pod(f"pod-{number}", cpu="1" if is_exclusive else "")
@@ -145,7 +151,7 @@ def run_pod(
     for index, container in enumerate(listed["spec"]["containers"]):
         instance = f"{number:063x}{index}"
         hierarchy.create(group / instance)
-        process = stack.enter_context(subprocess.Popen(["sleep", "3600"]))
+        process = stack.enter_context(subprocess.Popen(command))
         stack.callback(process.kill)
         join(hierarchy, group / instance, process.pid)
         statuses.append(

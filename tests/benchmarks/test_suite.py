@@ -32,6 +32,7 @@ NEED_ROOT = (
     "gate_busy",
     "idle",
     "idle_cgroups",
+    "idle_threads",
     "large_node",
     "latency",
     "pod_event_cgroups",

@@ -61,11 +61,18 @@ CHECKS = {
         3,
         "vm:kubelet",
         (
-            "agent/pinfold/daemon/enforce/memory_holder.py",
+            "agent/pinfold/daemon/enforce/memory_reclaimer.py",
             "agent/pinfold/enforcement/cgroups/memory.py",
-            "agent/pinfold/enforcement/rules/memory_holds.py",
+            "agent/pinfold/enforcement/rules/memory_reclaim.py",
             "tests/node_vm/inside_page_cache.py",
         ),
+        runs_on_oldest=False,
+    ),
+    "vm:programs": Check(
+        "12",
+        12,
+        "vm:kubelet",
+        ("agent/pinfold/daemon/enforce/memory_reclaimer.py", "tests/node_vm/inside_programs.py", "tests/programs/"),
         runs_on_oldest=False,
     ),
     "real-pages": Check(
@@ -390,7 +397,7 @@ CHECKS = {
         ),
     ),
     "programs": Check(
-        "9",
+        "11",
         9,
         "cluster",
         ("agent/pinfold/daemon/gate/late_starts.py", "tests/e2e/test_programs.py", "tests/programs/"),

@@ -24,7 +24,6 @@ BENCHMARKS = {
     "burst": "bursts of pods in a real cluster, compared with the static kubelet (root)",
     "systemd": "a pinned pod beside 10 and 110 shared ones on cgroup v2 with systemd, compared with the static kubelet (root)",
     "systemd_start": "only the start beside 10 shared pods of `systemd`, in more rounds (root)",
-    "budget": "work of shared containers within their pod's CPU limit, compared with the previous release (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",

@@ -40,7 +40,6 @@ PARTS = [  # a class stands for all of its methods
     "daemon.observe.interference:InterferenceMeter",
     "daemon.observe.memory:MemoryWatch",
     "daemon.observe.observer:describe_ignored_keys",
-    "daemon.observe.shared_limits:SharedLimitMeter",
     "daemon.publish.events:EventRecorder.record_decisions",
     "daemon.publish.taint_readiness:StartupTaint",
     "parts.device_plugin.feature:TokenAdvertiser",

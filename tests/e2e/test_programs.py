@@ -114,9 +114,11 @@ def test_programs_are_unharmed_without_pinfold(without_pinfold):
 
 
 def test_programs_are_no_worse_off_with_pinfold(cluster, without_pinfold):
-    assert find_added_harm(run_history(cluster), without_pinfold) == []
+    harm = find_added_harm(run_history(cluster), without_pinfold)
+    assert not harm, "\n".join(harm)
 
 
 @pytest.mark.parametrize("kill", [Kill.from_seed(seed, STEPS) for seed in SEEDS], ids=lambda kill: kill.step)
 def test_programs_are_no_worse_off_if_the_agent_is_killed(cluster, without_pinfold, kill):
-    assert find_added_harm(run_history(cluster, kill=kill), without_pinfold) == []
+    harm = find_added_harm(run_history(cluster, kill=kill), without_pinfold)
+    assert not harm, "\n".join(harm)

@@ -186,16 +186,8 @@ class Daemon:
         service.notify_stopping()
         self.inbox.reject_pending(AgentError("the agent is stopping", hint="retry after the agent has restarted"))
         with self._problems.catching_errors("enforcement"):
-            self._restore_shared_quotas()
             if self._enforcement.loaded is not None:
                 self._enforcement.loaded.load_all()
-
-    def _restore_shared_quotas(self) -> None:
-        """Raise the quotas that were lowered for a pod's current load, because nothing will follow that load any more."""
-        target = self._state_manager.snapshot.enforcement_target
-        if self._enforcement.lowered_limits.keys() & target.limit_sharers.keys():
-            self._enforcement.set_lowered_limits({})
-            self._enforce(resync=False)
 
     def _wait_for_nri_connection(self) -> None:
         """Keep reconciling until NRI is connected or the startup timeout expires.
@@ -404,9 +396,6 @@ class Daemon:
         if self._outputs.host is not None:
             self._features.call("host isolation", "update", self._outputs.host.update, snapshot)
         if resync:
-            self._features.call(
-                "shared CPU limits", "sample", self._status.shared_limits.sample, target, time.monotonic()
-            )
             self._enforcement.invalidate_cache()
         elif not self._enforcement.needs_apply(target):
             return

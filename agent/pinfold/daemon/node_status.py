@@ -14,7 +14,6 @@ from pinfold.daemon.features import Features
 from pinfold.daemon.gate.late_starts import UnpinnedStartTracker
 from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.observer import InputCollector
-from pinfold.daemon.observe.shared_limits import SharedLimitMeter
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.problems import Problem, ProblemKind
@@ -60,7 +59,6 @@ class NodeStatus:
         )
         self._verifier = ContainerVerifier(enforcement)
         self._recovery_problem: Problem | None = None
-        self.shared_limits = SharedLimitMeter(enforcement)
         self.seen = Observation()  # the inputs of the last decision
         self.follows_pods = False  # whether that decision was saved, and knew the pods of all sources
         self.mispinned = 0  # cgroups that differed from the state after the last enforcement
@@ -116,7 +114,6 @@ class NodeStatus:
         waiting = WaitingPods(*node, self.seen, manager.rejected, handlers, pause_or_stop)
         self._waiting = self._waiting.follow(waiting)
         target = manager.snapshot.enforcement_target
-        lowered_limits = self._features.call("shared CPU limits", "view", self.shared_limits.list_shown, target)
         gate = self._inputs.gate
         view = NodeView(
             state=manager.state,
@@ -134,7 +131,7 @@ class NodeStatus:
             late_starts=self._late.containers_by_pod(),
             held=find_held_pods(manager.state, () if gate is None else gate.reported.held),
             verification=self._verifier.verification,
-            lowered_limits=lowered_limits or {},
+            limit_sharers={} if self._enforcement.hierarchy is None else target.limit_sharers,
             hugepages=self._features.call("free hugepages", "view", manager.rules.options.reported_hugepages),
         )
         return self._features.add_to_view(view)

@@ -52,7 +52,7 @@ class StartWriter:
 
     def plan(self, target: EnforcementTarget, applied: Applied, added: AddedCPUs, key: ContainerCgroup) -> StartPlan:
         """Read the cgroups of a container and its pod, and return what the saved state requires before the start."""
-        intents = compute_cgroup_intents(target, applied.lowered_limits, added)
+        intents = compute_cgroup_intents(target, added)
         wanted = intents.of(key).settings
         pod_group = self.kubelet.locate_pod(key.pod)
         pod = self.hierarchy.observe(pod_group, Settings())

@@ -13,7 +13,6 @@ from pinfold.enforcement.rules.intents import (
     CgroupOptions,
     Intent,
     Intents,
-    LoweredLimits,
     list_sharers,
     released,
 )
@@ -147,13 +146,11 @@ _get_small_fields = attrgetter(
 )
 
 
-def compute_cgroup_intents(
-    target: EnforcementTarget, lowered_limits: LoweredLimits | None = None, added_cpus: AddedCPUs | None = None
-) -> Intents:
+def compute_cgroup_intents(target: EnforcementTarget, added_cpus: AddedCPUs | None = None) -> Intents:
     """Return the desired settings of all cgroups."""
     state, machine = target.state, target.machine
     pods = target.pods
-    options = replace(target.options_for_pods, lowered_limits=lowered_limits or {}, added_cpus=added_cpus or {})
+    options = replace(target.options_for_pods, added_cpus=added_cpus or {})
     if target.released:
         intents = released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
         overrides = {key: Intent(intents.of(key).settings.overlaid(each)) for key, each in target.overrides.items()}

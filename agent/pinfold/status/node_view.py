@@ -6,11 +6,10 @@ The reconcile loop publishes a new view after every change. Any thread may read 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
 
 from pinfold.checkpoints.formats.evictions import encode_eviction
-from pinfold.enforcement.rules.intents import LoweredLimits
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
 from pinfold.explain.rules.queue_finding import QueuePreview
@@ -55,7 +54,7 @@ class NodeView(AgentRuntimeStatus):
     describe_eviction: Callable[[str], str] = field(default=lambda uid: "", compare=False)
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
-    lowered_limits: LoweredLimits = field(default_factory=dict)  # of the pods whose CPU limit is shared
+    limit_sharers: Collection[str] = ()  # the UIDs of the pods whose shared containers get the rest of their CPU limit
     follows_pods: bool = True  # False if `state` may have pods that have ended
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
@@ -118,7 +117,7 @@ class NodeView(AgentRuntimeStatus):
             held=self.held,
             devices=self.devices,
             resize_hints=resize_hints,
-            lowered_limits=self.lowered_limits,
+            limit_sharers=self.limit_sharers,
         )
         measured = Measurements(verification=self.verification, interference=interference or NodeInterference())
         status = encode_status(add_marks(state, self.widened), self.managers, agent, facts, measured, pods=pods)
@@ -130,11 +129,9 @@ class NodeView(AgentRuntimeStatus):
         misaligned = alignment_notes(self.misaligned, pod)
         name = pod.namespaced_name
         warnings = [problem for problem in select_for_pods(self.problems, [name]) if problem not in notes]
-        if pod.uid in self.lowered_limits:
+        if pod.uid in self.limit_sharers:
             exclusive = self.state.grants.cpu.entries[pod.uid]
-            if lowered := describe_lowered_limits(
-                self.state.pods[pod.uid].pod, exclusive, self.lowered_limits[pod.uid]
-            ):
+            if lowered := describe_lowered_limits(self.state.pods[pod.uid].pod, exclusive):
                 notes += (f"CPU quotas are lowered, to share the pod's limit: {lowered}",)
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         found = explain(

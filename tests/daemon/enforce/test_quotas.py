@@ -9,8 +9,7 @@ import click
 import pytest
 
 from pinfold.commands.status import format_node_status
-from pinfold.daemon.observe.shared_limits import SharedLimitMeter
-from pinfold.model.cgroup_settings import Settings
+from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.formats.protobuf_pods import decode_pod_message
 from pinfold.proto import core_v1_pb2
@@ -53,43 +52,21 @@ def test_sidecar_keeps_one_cpu_if_nothing_remains_and_every_view_says_so(node):
     assert "envoy" not in str(Redaction(b"key").status(status))
 
 
-@pytest.mark.long(light=True)
-def test_quotas_are_lowered_only_between_an_excess_and_low_usage_or_a_stop(node, monkeypatch):
-    _, *shared = node.run_pod("db", main="1", loader="7", mesh="7", log="7")
+def test_no_quota_follows_the_usage_and_the_pods_own_holds_several_sidecars_to_its_limit(node):
+    """A quota that was lowered for the present load would stay after a kill of the agent."""
+    main, *shared = node.run_pod("db", main="1", loader="7", mesh="7", log="7")
     spec = node.pods["db"]["spec"]
     spec["resources"] = {key: {"cpu": "7", "memory": "1Gi"} for key in ("requests", "limits")}
     for container in spec["containers"][1:]:
         del container["resources"]
-    clock, used, sample = [0], dict.fromkeys(shared, 0), SharedLimitMeter.sample
-    monkeypatch.setattr(SharedLimitMeter, "sample", lambda meter, target, _: sample(meter, target, clock[0]))
-
-    def run_period(*wanted_cpus):
-        clock[0] += 10
-        for group, cpus in zip(shared, wanted_cpus, strict=True):
-            used[group] += int(100 * min(cpus * 100_000, node.allowed(group)[1]))
-            (node.kernel.root / group / "cpu.stat").write_text(f"usage_usec {used[group]}\n")
-        node.daemon.call("look", {})
-        return [node.allowed(group)[1] / 100_000 for group in shared]
-
-    with node.agent(managers=managers(T8), resync_seconds=3600):
-        assert run_period(0, 0, 0) == [6, 6, 6]
-        assert run_period(9, 0, 0) == [6, 6, 6]
-        assert run_period(2, 2, 2) == [6, 6, 6]
-        assert run_period(9, 1, 0) == [5, 5, 5]
-        shown = click.unstyle("\n".join(format_node_status(node.status())))
-        assert "loader 5 instead of 7, mesh 5 instead of 7, log 5 instead of 7" in shown
-        node.kernel.writes.clear()
-        for mesh in (0.95, 1.05, 1):
-            run_period(9, mesh, 0.01)
-        assert node.kernel.writes == []
-        assert run_period(9, 9, 9) == [2, 2, 2]
-        assert run_period(0, 9, 0) == [6, 6, 6]
-        for group in shared:
-            (node.kernel.root / group / "cpu.stat").unlink()
-        clock[0] += 10
-        assert node.verdict(index=1) == ("applied", "")
-        assert [node.allowed(group)[1] for group in shared] == [200_000] * 3
-    assert [node.allowed(group)[1] for group in shared] == [600_000] * 3
+    node.hierarchy.write(main.parent, Settings(quota_us=NO_LIMIT))  # as release 0.10.0 leaves them under load
+    node.hierarchy.write(shared[0], Settings(quota_us=200_000))
+    with node.agent(managers=managers(T8)):
+        status = node.status()
+        quotas = [node.allowed(group)[1] for group in (main.parent, main, *shared)]
+    assert quotas == [700_000, 700_000, 600_000, 600_000, 600_000]
+    assert "loader 6 instead of 7, mesh 6 instead of 7, log 6 instead of 7" in status["pods"][0]["loweredQuotas"]
+    assert status["pods"][0]["canExceedLimit"] == ""
 
 
 def test_quota_that_an_earlier_agent_left_at_the_minimum_is_raised(node):

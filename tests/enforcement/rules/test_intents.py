@@ -16,7 +16,6 @@ from tests.harness.pods import app, guaranteed, init, pod, sidecar, sized
 
 GIB = 1 << 30
 OURS = CgroupOptions(owned=frozenset({"u1"}))
-ALL_BUSY = replace(OURS, lowered_limits={"u1": dict.fromkeys("abcd", 0)})
 
 
 def grants(default: str, pod_cpus: str | None = None, **entries: str) -> Grants:
@@ -143,28 +142,20 @@ def test_pod_quota_is_removed_when_a_container_has_exclusive_cpus() -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "quotas"),
+    ("level", "limit", "quotas", "pod_quota"),
     [
-        pytest.param("", "", [100_000, 100_000], id="equal parts"),
-        pytest.param("", "cpu=500m", [100_000, 100_000], id="a small request takes nothing from the other"),
-        pytest.param("cpu=1500m", "", [150_000, 100_000], id="less than one CPU would be left for the other"),
+        pytest.param("4", "", [200_000, 200_000], 400_000, id="together they could exceed the rest"),
+        pytest.param("4", "cpu=1", [100_000, 100_000], NO_LIMIT, id="their own limits add up to the rest"),
+        pytest.param("2500m", "", [100_000, 100_000], NO_LIMIT, id="each has only its minimum"),
     ],
 )
-def test_busy_containers_divide_the_rest_of_the_pod_limit_and_each_gets_one_cpu(one, other, quotas):
-    """In a pod of 4 CPUs with an exclusive slice of 2, the workers share the other 2."""
-    whole = pod(
-        guaranteed("2", name="db"),
-        app(one, name="a"),
-        app(other, name="b"),
-        resources=sized("cpu=4", "cpu=4 memory=4Gi"),
-    )
-    held = grants("0,3-7", db="1-2")
-    assert [desired_settings(name, held, whole, ALL_BUSY).settings.quota_us for name in ("a", "b")] == quotas
-    assert (
-        desired_settings("db", held, whole).settings.quota_us
-        == desired_settings("pod", held, whole).settings.quota_us
-        == NO_LIMIT
-    )
+def test_pod_keeps_its_quota_only_if_nothing_else_holds_its_shared_containers(level, limit, quotas, pod_quota):
+    shared = (app("cpu=0", limit, name) for name in "ab")
+    whole = pod(guaranteed("2", name="db"), *shared, resources=sized(f"cpu={level}", f"cpu={level} memory=4Gi"))
+    found = [
+        desired_settings(name, grants("0,3-7", db="1-2"), whole).settings.quota_us for name in ("a", "b", "db", "pod")
+    ]
+    assert found == [*quotas, NO_LIMIT, pod_quota]
 
 
 @pytest.mark.parametrize(
@@ -189,15 +180,6 @@ def test_shared_container_gets_the_rest_of_the_pod_limit_unless_that_is_too_litt
     held = grants("0,3-7", db="1-2")
     assert desired_settings("side", held, one).settings.quota_us == quota
     assert desired_settings("pod", held, one).settings.quota_us == NO_LIMIT
-
-
-def test_share_that_a_container_cannot_use_goes_to_the_others():
-    shared = (app("cpu=0", "cpu=1200m", "a"), app(name="b"), app("cpu=2", name="c"), app("cpu=0", "cpu=100m", "d"))
-    one = pod(guaranteed("2", name="db"), *shared, resources=sized("cpu=8300m", "cpu=8300m memory=4Gi"))
-    quotas = [
-        desired_settings(each.name, grants("0,3-7", db="1-2"), one, ALL_BUSY).settings.quota_us for each in shared
-    ]
-    assert quotas == [120_000, 200_000, 300_000, 10_000]
 
 
 def test_init_container_before_an_exclusive_sidecar_keeps_its_own_limit():

@@ -164,7 +164,13 @@ def test_exclusive_container_is_neither_throttled_nor_joined_by_its_neighbors(ca
         for name, own in cpus.items():
             assert own <= intents.of(PodCgroup(UID)).settings.cpus, case.shape
             if name in case.exclusive:
-                assert pod_quota == quotas[name] == UNLIMITED, case.shape
+                assert quotas[name] == UNLIMITED, case.shape
+                # the pod keeps its quota only if no single shared container can use it up, but several can
+                own_millis = 1000 * sum(len(cpus[each]) for each in cpus if each in case.exclusive)
+                shared = [quotas[each] for each in cpus if each not in case.exclusive]
+                assert pod_quota == UNLIMITED or own_millis + max(shared) <= pod_quota < own_millis + sum(shared), (
+                    case.shape
+                )
                 assert [other for other in cpus if cpus[other] & own] == [name], case.shape
 
 
@@ -196,7 +202,7 @@ def test_memory_nodes_are_restricted_only_to_those_of_an_allocation_that_covers_
 
 def usable_while_busy(case, containers):
     """Return the millicores that these containers can use together."""
-    intents = case.intents(CgroupOptions(lowered_limits={UID: {one["name"]: 0 for one in containers}}))
+    intents = case.intents()
     (pod_quota, quotas), counts, total = case.quotas(intents), case.cpu_counts(intents), 0
     for container in containers:
         limit = container_limit(case.shape, container, "cpu")
@@ -227,7 +233,7 @@ def test_pod_stays_within_its_limit_unless_status_and_lint_say_otherwise(cases):
 
 
 @pytest.mark.long
-def test_advised_budget_is_the_smallest_that_holds_the_pod_to_its_limit(cases):
+def test_advised_budget_holds_the_pod_to_its_limit(cases):
     def status_with_budget(case, budget):
         resources = {listed: {**sizes, "cpu": f"{budget}m"} for listed, sizes in case.shape["resources"].items()}
         return Case.admitted({**case.shape, "resources": resources}, case.node).status()
@@ -237,5 +243,6 @@ def test_advised_budget_is_the_smallest_that_holds_the_pod_to_its_limit(cases):
         advised = Quantity.parse(re.search(r"spec\.resources to (\w+)", case.lint().advice)[1]).milli_value()
         assert advised > amount(case.shape, "limits", "cpu")
         assert not status_with_budget(case, advised)["canExceedLimit"], case.shape
-        assert status_with_budget(case, advised - 1)["canExceedLimit"], case.shape
+        if len(list_lasting(case.shape)) == len(case.exclusive) + 1:  # several can be held by the pod's own quota
+            assert status_with_budget(case, advised - 1)["canExceedLimit"], case.shape
     assert len(warned) >= 20

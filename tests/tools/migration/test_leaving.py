@@ -111,9 +111,12 @@ def test_cpu_that_moved_between_containers_does_not_raise_the_pods_quota(node):
 
 @pytest.mark.parametrize("way", ["release", "no runtime", "lost state", "rollback"])
 @pytest.mark.long
-def test_lowered_quota_of_a_shared_container_is_raised(node, way):
+@pytest.mark.parametrize("has_pod_quota", [False, True])
+def test_lowered_quota_of_a_shared_container_is_raised(node, way, has_pod_quota):
     node.add(pod("db", cpu="1", side="3", pod_level={"cpu": "5", "memory": "2Gi"}), app=("1", "0"))
     node.pin("db/side", quota_us=100_000)
+    if has_pod_quota:
+        node.pin("db", quota_us=500_000)
     if way == "rollback":
         node.roll_back()
     else:

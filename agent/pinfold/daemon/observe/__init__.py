@@ -5,7 +5,7 @@
 | observer.py | the pods of all sources, their running containers, and free hugepages |
 | devices.py, claim_watch.py | the devices that the kubelet has assigned, and those that pods claim through DRA |
 | node_version.py | the kubelet's version and the workload partitions in the agent's Node |
-| interference.py, shared_limits.py | the counters of exclusive CPUs, and of containers that share their pod's limit |
+| interference.py | the counters of exclusive CPUs |
 | memory.py | the free memory of the NUMA nodes, and what the pinned pods use |
 
 claim_readers.py and version_poller.py are separate so that an agent without an API server loads no HTTP client.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from pinfold.enforcement.passes.narrowing import Narrowing
-from pinfold.enforcement.rules.intents import Intent, LoweredLimits
+from pinfold.enforcement.rules.intents import Intent
 from pinfold.enforcement.target import EnforcementTarget
 from pinfold.model.cgroup_names import CgroupKey
 from pinfold.model.cpuset import CPUSet
@@ -21,7 +21,6 @@ class Applied:
     target: EnforcementTarget | None = None  # None before the first pass
     narrowing: Narrowing = field(default_factory=Narrowing)
     postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)
-    lowered_limits: LoweredLimits = field(default_factory=dict)
 
     def has_made_room(self, saved: EnforcementTarget, uid: str, container: str) -> bool:
         """Return whether other pods have left a container's CPUs, and are not confined where its pod could take their memory."""

@@ -53,6 +53,7 @@ from pinfold.policies.pods.cpu_limits import (
     kubelet_limit_millis,
     list_limit_sharers,
     needs_no_pod_quota,
+    needs_quota_for_sharers,
     pod_limit_millis,
     shared_limit_millis,
 )
@@ -62,7 +63,6 @@ from pinfold.policies.pods.requests import SizingOptions, pod_limits
 from pinfold.topology.machine import CPUTopology
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
-LoweredLimits = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
 AddedCPUs = Mapping[str, Mapping[str, CPUSet]]  # by pod UID and container; see `pinfold.enforcement.rules.added_cpus`
 
 
@@ -84,7 +84,6 @@ class CgroupOptions:
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
     topology: CPUTopology | None = None  # for the containers that run on one thread per core
     overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
-    lowered_limits: LoweredLimits = field(default_factory=dict)
     added_cpus: AddedCPUs = field(default_factory=dict)
     isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`
     # by UID: the kubelet's pods whose sizes may differ from the saved allocated ones, as they were last reported
@@ -150,10 +149,9 @@ def _follow_resize(
     if desired.settings.quota_us in (None, NO_LIMIT):
         return desired
     if isinstance(key, ContainerCgroup) and key.container in list_sharers(cpu_state, saved, options):
-        # its quota is not the kubelet's, and nothing else enforces the pod's limit
+        # its quota is not the kubelet's
         (container,) = (each for each in reported.pod.containers if each.name == key.container)
-        exclusive, lowered = cpu_state.entries[key.pod], options.lowered_limits.get(key.pod, {})
-        quota_us = quota_for_limit(shared_limit_millis(reported.pod, exclusive, container, lowered))
+        quota_us = quota_for_limit(shared_limit_millis(reported.pod, cpu_state.entries[key.pod], container))
         return replace(desired, settings=replace(desired.settings, quota_us=quota_us))
     if is_known:
         return replace(desired, settings=replace(desired.settings, quota_us=quotas.wanted_us))
@@ -306,7 +304,8 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
         cpus |= cpu_state.default
         lifted = False
     else:
-        lifted = _is_pod_quota_disabled(cpu_state, pod, options)
+        is_kept = not pod_cpus and needs_quota_for_sharers(pod, cpu_state.entries.get(uid, {}))
+        lifted = _spares_exclusive_containers(cpu_state, pod, options) and not is_kept
     bounds = compute_pod_request_and_limits(pod)
     limit_us = quota_for_limit(bounds.cpu_limit_millis)
     quota_us = NO_LIMIT if lifted else limit_us
@@ -323,8 +322,8 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
     return Intent(settings, own)
 
 
-def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
-    """Return whether the pod's cgroup should have no CFS quota.
+def _spares_exclusive_containers(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
+    """Return whether the pod's CFS quota is to be kept from throttling its exclusive containers, usually by removing it.
 
     A pod with a pod-level allocation needs no quota, if its cpuset already holds it to its limit. In container scope,
     the pod's other containers could use up the quota, and throttle a container with exclusive CPUs.
@@ -347,7 +346,7 @@ def list_sharers(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> list[
     if pod.uid in cpu_state.pod_entries:
         return []
     names = [container.name for container in list_limit_sharers(pod, cpu_state.entries.get(pod.uid, {}))]
-    return names if names and _is_pod_quota_disabled(cpu_state, pod, options) else []
+    return names if names and _spares_exclusive_containers(cpu_state, pod, options) else []
 
 
 def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, options: CgroupOptions) -> Intent:
@@ -413,10 +412,9 @@ def _adjusted_container_quota(
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
     if own:
         return find_container_quota(pod, container)
-    if _is_pod_quota_disabled(cpu_state, pod, options):
+    if _spares_exclusive_containers(cpu_state, pod, options):
         exclusive = list_exclusive_containers(cpu_state, pod)
-        lowered = options.lowered_limits.get(pod.uid, {})
-        return quota_for_limit(shared_limit_millis(pod, exclusive, container, lowered))
+        return quota_for_limit(shared_limit_millis(pod, exclusive, container))
     # the quota may have been lowered or removed under an earlier allocation or configuration
     if pod.uid in cpu_state.entries or pod.uid in options.unpinned:
         return find_container_quota(pod, container)

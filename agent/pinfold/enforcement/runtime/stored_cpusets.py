@@ -148,12 +148,13 @@ class StoredCpusets:
             raise NotEffectiveError(str(group), "the runtime accepted the update, but the old cpuset is still stored")
 
     def _undo_lowered_quota(self, group: PurePosixPath, spec: StoredSpec) -> None:
-        """Give a container the kubelet's quota if it has a lower one instead of its pod's; see
+        """Give a container the kubelet's quota if it has a lower one, and its pod's allows that; see
         `pinfold.policies.pods.cpu_limits`."""
         quota = Settings(quota_us=spec.quota_us)
         for each in self._list_with_subgroup(group):
             is_lowered = NO_LIMIT < (self.hierarchy.observe(each, quota).quota_us or NO_LIMIT) < spec.quota_us
-            if is_lowered and self.hierarchy.observe(group.parent, quota).quota_us == NO_LIMIT:
+            pod_us = self.hierarchy.observe(group.parent, quota).quota_us or NO_LIMIT
+            if is_lowered and (pod_us == NO_LIMIT or pod_us >= spec.quota_us):
                 if self.bus is not None and is_runtime_scope(each):
                     UnitWriter(self.hierarchy, self.bus, files=self.files).write_scope(each, quota)
                 else:

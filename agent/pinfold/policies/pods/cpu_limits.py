@@ -1,8 +1,10 @@
 """Decides the CPU limits of the shared containers in a pod that has a pod-level limit and exclusive CPUs (scope `container`).
 
-The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. The shared containers then share the
-rest of the pod's limit. No cgroup contains only them, so each may use the whole rest until together they have exceeded it.
-Their limits are then lowered. Each keeps a minimum, and only those minimums let a steady load exceed the pod's limit for long.
+The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. Each shared container may then use the rest of
+the pod's limit, but at least a minimum. Only those minimums let the pod exceed its limit.
+
+No cgroup contains only the shared containers. If several of them could exceed the rest together, the pod therefore keeps its
+quota, as under the kubelet. Quotas that followed their usage would stay too low after a kill of the agent.
 
 All amounts are millicores. `exclusive` names the containers that have exclusive CPUs.
 
@@ -16,8 +18,7 @@ without lowering the quotas of its shared containers. The removed quota returns 
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -28,11 +29,6 @@ from pinfold.model.quantity import Quantity
 LOWEST_SHARE_MILLIS = 1000
 _LOWEST_LIMIT_MILLIS = 10  # the kernel's minimum quota
 _STEP_MILLIS = 10  # systemd stores a quota in whole percents
-BUSY_MILLIS = 1 << 40  # stands for the usage of a container that takes all that it gets
-# Usage that is this close to the rest of the pod's limit changes no quota, so a steady load causes no writes.
-_MARGIN_ABOVE = 0.04
-_MARGIN_BELOW = 0.02
-_CFS_PERIOD_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,86 +72,33 @@ def list_limit_sharers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
     return _list_shared_containers(pod, exclusive)
 
 
-def shared_limit_millis(pod: Pod, exclusive: Collection[str], container: Container, lowered: Mapping[str, int]) -> int:
-    """Return a container's limit in a pod whose own quota is removed; 0 means no limit.
+def shared_limit_millis(pod: Pod, exclusive: Collection[str], container: Container) -> int:
+    """Return a container's limit in a pod with exclusive CPUs; 0 means no limit.
 
-    A shared sidecar or app container gets the rest of the pod's limit, unless it is in `lowered`. All other containers keep the
-    kubelet's limit.
-
-    lowered: the result of `follow_usage`. It can predate a resize, so no container gets less than its share among busy ones.
+    A shared sidecar or app container gets the rest of the pod's limit. All other containers keep the kubelet's limit.
     """
+    usual = kubelet_limit_millis(pod, container)
+    if container not in list_limit_sharers(pod, exclusive):
+        return usual
+    least = _least_share_millis(pod, container)
+    steps = max(_remaining_millis(pod, exclusive) - least, 0) // _STEP_MILLIS
+    return min(least + steps * _STEP_MILLIS, usual)
+
+
+def needs_quota_for_sharers(pod: Pod, exclusive: Collection[str]) -> bool:
+    """Return whether the pod must keep its quota, because its shared containers could exceed both the rest and their minimums."""
     sharers = list_limit_sharers(pod, exclusive)
-    if container not in sharers:
-        return kubelet_limit_millis(pod, container)
-    full = _divide_rest(pod, exclusive, {container.name: BUSY_MILLIS})[container.name]
-    if container.name not in lowered:
-        return full
-    shares = _divide_rest(pod, exclusive, {sharer.name: BUSY_MILLIS for sharer in sharers})
-    return min(max(lowered[container.name], shares[container.name]), full)
+    together = sum(shared_limit_millis(pod, exclusive, container) for container in sharers)
+    minimums = sum(_least_share_millis(pod, container) for container in sharers)
+    return together > max(_remaining_millis(pod, exclusive), minimums)
 
 
-def follow_usage(
-    pod: Pod, exclusive: Collection[str], lowered: Mapping[str, int], usage: Mapping[str, float], seconds: float
-) -> dict[str, int]:
-    """Return the lowered limits by container, after the shared containers have had this average usage for `seconds`.
-
-    Three busy containers use 15 CPUs where 5 remain, so each gets 1.66. If they then take turns, they use only a third of the 5,
-    so their limits are tripled, which restores them.
-
-    Usage grows at most in proportion to the limits, so such an increase cannot make the same load exceed the pod's limit.
-    Restoring them whenever the usage is low would make the quotas oscillate for containers that are busy most of the time.
-
-    The agent calls this every `enforcement.periodSeconds`, but at most once a second. Over 10 s, the limits are lowered if the
-    usage is more than 5% above the rest, and raised if it is more than 3% below. Shorter periods have wider margins, up to 14%.
-
-    lowered: the previous result.
-    """
-    rest = _remaining_millis(pod, exclusive)
-    total = sum(usage.values())
-    error = _CFS_PERIOD_SECONDS / seconds  # a sample can include one period's quota more or less
-    is_above = total > rest * (1 + _MARGIN_ABOVE + error)
-    is_below = total < rest * (1 - _MARGIN_BELOW - error)
-    if not total or not (lowered or is_above):
-        return {}
-    shares = _divide_rest(pod, exclusive, usage)
-    limits = {}
-    for container in list_limit_sharers(pod, exclusive):
-        full = shared_limit_millis(pod, exclusive, container, {})
-        limit = shared_limit_millis(pod, exclusive, container, lowered)
-        if is_above:
-            limit = min(limit, shares[container.name])
-        elif is_below:
-            limit = _STEP_MILLIS * round(limit * rest / total / _STEP_MILLIS)
-            if limit >= full * (1 - _MARGIN_BELOW):
-                limit = full
-        if limit < full:
-            limits[container.name] = limit
-    return limits
-
-
-def _divide_rest(pod: Pod, exclusive: Collection[str], usage: Mapping[str, float]) -> dict[str, int]:
-    """Return the highest limits that cut this usage down to the rest of the pod's limit: equal parts on top of the minimums."""
-    bounds = {}
-    for sharer in list_limit_sharers(pod, exclusive):
-        bounds[sharer.name] = _least_share_millis(pod, sharer), kubelet_limit_millis(pod, sharer)
-
-    def limits_with(part: int) -> dict[str, int]:
-        return {name: min(least + part, most) for name, (least, most) in bounds.items()}
-
-    def usage_with(part: int) -> float:
-        return sum(min(limit, usage.get(name, 0)) for name, limit in limits_with(part).items())
-
-    parts = range(_STEP_MILLIS, min(pod_limit_millis(pod), BUSY_MILLIS) + _STEP_MILLIS, _STEP_MILLIS)
-    steps = bisect_right(parts, float(_remaining_millis(pod, exclusive)), key=usage_with)
-    return limits_with(steps * _STEP_MILLIS)
-
-
-def describe_lowered_limits(pod: Pod, exclusive: Collection[str], lowered: Mapping[str, int]) -> str:
+def describe_lowered_limits(pod: Pod, exclusive: Collection[str]) -> str:
     """Name the containers whose limit is below the kubelet's; "" if there is none."""
     texts = []
     for container in pod.containers:
         usual = kubelet_limit_millis(pod, container)
-        if (limit := shared_limit_millis(pod, exclusive, container, lowered)) < usual:
+        if (limit := shared_limit_millis(pod, exclusive, container)) < usual:
             texts.append(f"{container.name} {_format_millis(limit)} instead of {_format_millis(usual)}")
     return ", ".join(texts)
 
@@ -163,20 +106,19 @@ def describe_lowered_limits(pod: Pod, exclusive: Collection[str], lowered: Mappi
 def find_limit_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess | None:
     """Return how the pod can exceed its pod-level CPU limit once its quota is removed; None if it cannot."""
     pod_limit = pod_limit_millis(pod)
-    if not pod_limit or not needs_no_pod_quota(pod, exclusive):
+    if not pod_limit or not needs_no_pod_quota(pod, exclusive) or needs_quota_for_sharers(pod, exclusive):
         return None
 
-    def sum_limits_if_busy(containers: Sequence[Container]) -> int:
-        lowered = _divide_rest(pod, exclusive, {container.name: BUSY_MILLIS for container in containers})
-        return sum(shared_limit_millis(pod, exclusive, container, lowered) for container in containers)
+    def sum_limits(containers: Sequence[Container]) -> int:
+        return sum(shared_limit_millis(pod, exclusive, container) for container in containers)
 
-    if sum_limits_if_busy(_list_lasting_containers(pod)) > pod_limit:
+    if sum_limits(_list_lasting_containers(pod)) > pod_limit:
         return _describe_lasting_excess(pod, exclusive)
     sidecars = []
     for container in pod.containers:
         if container.kind is ContainerKind.SIDECAR:
             sidecars.append(container)
-        elif container.kind is ContainerKind.INIT and sum_limits_if_busy([*sidecars, container]) > pod_limit:
+        elif container.kind is ContainerKind.INIT and sum_limits([*sidecars, container]) > pod_limit:
             return LimitExcess(
                 f"the pod can exceed its CPU limit of {_format_millis(pod_limit)} while init container {container.name} runs",
                 f"set CPU limits for it and for the sidecars before it that add up to at most {_format_millis(pod_limit)}",

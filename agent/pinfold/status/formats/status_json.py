@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from pinfold.enforcement.rules.intents import LoweredLimits
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.enforcement.rules.verification import (
     EnforcementStatus,
@@ -86,7 +85,7 @@ class PodFacts:
     held: Collection[str] = ()  # the pods whose containers are kept from starting
     devices: NodeDevices = NO_DEVICES
     resize_hints: Mapping[str, str] = field(default_factory=dict)  # what would end each waiting resize
-    lowered_limits: LoweredLimits = field(default_factory=dict)  # if shared containers divide the pod's CPU limit
+    limit_sharers: Collection[str] = ()  # the pods whose shared containers get the rest of their CPU limit
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,9 +189,9 @@ def _encode_pods(
             optional["memoryNotPinned"] = advice
         if not released and (split := describe_running_split(managers, state, record, facts.devices)):
             optional["splitInMemoryGroup"] = split
-        if uid in facts.lowered_limits:
+        if uid in facts.limit_sharers:
             exclusive = state.grants.cpu.entries[uid]
-            optional["loweredQuotas"] = describe_lowered_limits(record.pod, exclusive, facts.lowered_limits[uid])
+            optional["loweredQuotas"] = describe_lowered_limits(record.pod, exclusive)
         misalignment, late = facts.misaligned.get(uid), facts.late_starts.get(uid, ())
         entry = _encode_pod(record, state, managers, misalignment, late, verification, reservations, optional)
         if uid in facts.resize_hints:

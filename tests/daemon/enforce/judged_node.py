@@ -13,6 +13,7 @@ import pytest
 from pinfold.checkpoints.mode import Mode
 from pinfold.config.resolve.kubelet.settings import discover_kubelet
 from pinfold.config.schema import Config
+from pinfold.daemon.enforce import passes
 from pinfold.daemon.enforce.memory_reclaimer import WATCH_SECONDS
 from pinfold.daemon.publish import events
 from pinfold.daemon.publish.reporter import Reporter
@@ -130,7 +131,8 @@ class JudgedNode:
         """Start the agent. At the end, fail if a rule was broken, or the agent has logged an exception."""
         with pytest.MonkeyPatch.context() as patch:
             clock = SimpleNamespace(monotonic=lambda: self.seconds, time=time.time, perf_counter=time.perf_counter)
-            patch.setattr(events, "time", clock)
+            for module in (events, passes):
+                patch.setattr(module, "time", clock)
             try:
                 self.start_agent()
                 yield self

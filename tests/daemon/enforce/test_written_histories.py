@@ -68,6 +68,29 @@ def test_quota_of_another_program_is_reverted(start_node):
     assert read_quotas(here, db) == [150_000, 150_000]
 
 
+@pytest.mark.parametrize("is_v1", [False, True])
+def test_increase_that_no_source_has_reported_yet_survives_a_kill_of_the_agent(start_node, is_v1):
+    here = start_node(is_v1=is_v1)
+    pod = here.run_pod("db", app=1000, side=500)
+    here.request_resize(pod, side=900)
+    here.decide_resize(pod)
+    here.apply_resize(pod, here.agent.drain)
+    for _ in range(2):
+        here.agent.call("look")
+    assert here.read_usable_millis(pod, "side") == 900
+    here.catch_up()
+    here.check_all()
+
+
+def test_higher_quota_that_no_resize_explains_is_reverted_after_the_wait_for_a_report(start_node):
+    here = start_node()
+    pod = here.run_pod("db", app=1000, side=500)
+    here.node.kernel.write(here.node.directory(pod, "side") / "cpu.max", "90000 100000")
+    here.agent.call("look")
+    assert here.count_new_drift() == {"unknown": 1}
+    assert here.read_usable_millis(pod, "side") == 500
+
+
 def test_kubelets_quota_stays_while_the_resize_is_pending(start_node):
     here = start_node()
     db = here.run_pod("db", app=2000)

@@ -22,7 +22,7 @@ is a range (`pinfold.enforcement.rules.kubelet_quotas`).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import assert_never
@@ -254,6 +254,15 @@ class Intents:
             is_pod_quota_kept = not isinstance(key, QOSCgroup) and key.pod in kept
             if not quotas.allows(observed[key].quota_us, is_pod_quota_kept=is_pod_quota_kept):
                 changes[key] = replace(self.of(key), settings=self.of(key).settings_with_quota)
+        return self.with_overrides(changes)
+
+    def keeping_quotas_of(self, keys: Iterable[CgroupKey]) -> Intents:
+        """Return a copy in which these cgroups keep the quotas that they have, unless they are to have none."""
+        changes = {}
+        for key in keys:
+            wanted = self.of(key)
+            if wanted.settings.quota_us != NO_LIMIT:
+                changes[key] = replace(wanted, settings=replace(wanted.settings, quota_us=None))
         return self.with_overrides(changes)
 
     def with_overrides(self, changes: Mapping[CgroupKey, Intent]) -> Intents:

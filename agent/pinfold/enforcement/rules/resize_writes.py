@@ -2,7 +2,8 @@
 
 A pinned pod shrinks to 500m. The kubelet sets the quota of the pod's cgroup, and the runtime that of the container. The runtime
 or systemd also applies any cpuset that it has stored. The agent can read all that before a pod source reports the new size, so a
-change that looks like a resize is judged only after `REPORT_SECONDS`. Every change is reverted at once in any case.
+change that looks like a resize is judged only after `REPORT_SECONDS`. Every change is reverted at once, except a quota above
+the pod's known sizes. That may be an increase, which the kubelet would not write again if the agent undid it and was then killed.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ from dataclasses import dataclass, field, replace
 
 from pinfold.enforcement.rules.drift import KUBELET, Drift
 from pinfold.enforcement.rules.kubelet_quotas import find_kubelet_quota
-from pinfold.model.cgroup_names import QOSCgroup
+from pinfold.model.cgroup_names import CgroupKey, QOSCgroup
+from pinfold.model.cgroup_settings import NO_LIMIT, Observed
 from pinfold.model.state import PodRecord, ResizeState
 from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.policies.resize.state import same_sizes
 
 REPORT_SECONDS = 10.0  # for a pod source to report a resize that the kubelet has applied
+_ROUNDING_US = 1000  # systemd rounds a quota up to a whole percent
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +67,32 @@ def review_drift(
         else:
             to_report.append(drift)
     return DriftReview(pods, tuple(to_report), tuple(undecided))
+
+
+def follow_unreported_increases(
+    previous: Mapping[CgroupKey, float],
+    found: Sequence[Drift],
+    observed: Mapping[CgroupKey, Observed],
+    pods: Mapping[str, PodRecord],
+    now_seconds: float,
+) -> dict[CgroupKey, float]:
+    """Return the kubelet's cgroups that keep a quota above their known sizes, each with the time until which it stays.
+
+    found, observed: what a pass has read. Other cgroups keep their entries in `previous`.
+    """
+    raised = {drift.key: now_seconds + REPORT_SECONDS for drift in found if drift.setting == "quota"}
+    kept = {}
+    for key, due_seconds in {**raised, **previous}.items():
+        if isinstance(key, QOSCgroup) or key.pod not in pods or pods[key.pod].source not in KUBELET_SOURCES:
+            continue
+        record = pods[key.pod]
+        known_us = max(
+            find_kubelet_quota(key, pod) or NO_LIMIT for pod in (record.pod, record.resize.actual or record.pod)
+        )
+        is_higher = key not in observed or (observed[key].quota_us or NO_LIMIT) >= known_us + _ROUNDING_US
+        if is_higher and known_us != NO_LIMIT and now_seconds < due_seconds:
+            kept[key] = due_seconds
+    return kept
 
 
 def _get_uid(drift: Drift) -> str:

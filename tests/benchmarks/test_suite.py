@@ -26,12 +26,12 @@ ROW = Row(
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
 NEED_ROOT = (
-    "budget",
     "enforce",
     "gate",
     "gate_busy",
     "idle",
     "idle_cgroups",
+    "idle_threads",
     "large_node",
     "latency",
     "pod_event_cgroups",
@@ -43,7 +43,7 @@ NEED_ROOT = (
 NEED_HISTORY = ("commands", "fleet", "reclaim")
 NEED_CLUSTER = ("burst", "devices", "kubelet", "placement", "resize", "threads")  # each starts a cluster
 # each takes over 30 s at its smallest size
-SLOW = ("accountant", "budget", "commands", "fleet", "pods", "queue_rules", "startup", "systemd", "systemd_start")
+SLOW = ("accountant", "commands", "fleet", "pods", "queue_rules", "startup", "systemd", "systemd_start")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 

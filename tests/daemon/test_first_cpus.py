@@ -12,7 +12,7 @@ from pinfold.checkpoints.formats.state import decode
 from pinfold.startup.backends import build_no_op_enforcement
 from tests.daemon.loops import looping
 from tests.daemon.scripted_node import Node, iterate
-from tests.harness.agents import pod_text, running
+from tests.harness.agents import TWO_SOCKETS, pod_text, running
 from tests.harness.state_managers import started
 from tests.harness.waiting import wait_until
 from tests.occupancy.delivery.resizing_cluster import ResizingCluster
@@ -23,10 +23,11 @@ from tests.tools.replay.recordings import differences
 def test_agent_explain_and_replay_agree_across_a_restart_of_the_agent(tmp_path) -> None:
     cluster = ResizingCluster()
     cluster.put("db", "2")
+    node = {"name": "n1", "root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}
     with (
         served(cluster.serve) as server,
         closing(cluster),
-        running(tmp_path, sources={"manifests": None, "apiserver": {"url": server.url}}) as agent,
+        running(tmp_path, node=node, sources={"manifests": None, "apiserver": {"url": server.url}}) as agent,
     ):
         agent.until(lambda status: agent.cpus() == {"db": "1,17"})
         cluster.put("db", "2500m")
@@ -89,7 +90,7 @@ def test_container_that_the_kubelet_restarts_for_the_resize_gets_no_event(tmp_pa
     with node.warnings() as warnings:
         node.put("batch", "7")
         node.put("db", "500m")
-        del node.pods["batch"]
+        node.put("batch", "6")
         node.list_pod("db", main="1")
         before = {"cpu": "500m", "memory": "64Mi"}
         node.pods["db"]["spec"]["containers"][0]["resizePolicy"] = [{"resourceName": "cpu", "restartPolicy": policy}]

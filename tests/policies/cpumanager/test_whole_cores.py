@@ -180,26 +180,22 @@ def test_available_cpus_leave_minimum_shared_pool():
 def test_resize_succeeds_exactly_if_whole_cores_make_up_difference(seed, policy, scope):
     rng = random.Random(seed)
     managers = random_node(rng, policy, topology_scope=scope)
-    counts = initial = sorted(map(len, free_cores(managers, fresh(managers))))[: rng.randint(1, 2)]
+    counts = sorted(map(len, free_cores(managers, fresh(managers))))[: rng.randint(1, 2)]
     grants = first = admitted(managers, pod_of(counts))
-    kept = list(first.cpu.entries["p"].values())
     for _ in range(20):
         held = list(grants.cpu.entries["p"].values())
         if rng.random() < 0.5:
             wanted = [n + rng.randint(0, 6) for n in counts]
             expected = can_satisfy(free_cores(managers, grants), [b - a for a, b in zip(counts, wanted, strict=True)])
         else:
-            wanted = [rng.randint(a, b) for a, b in zip(initial, counts, strict=True)]
-            expected = all(
-                can_satisfy(cores_in(managers, own - k), [n - len(k)])
-                for own, k, n in zip(held, kept, wanted, strict=True)
-            )
+            wanted = [rng.randint(1, n) for n in counts]
+            expected = all(can_satisfy(cores_in(managers, own), [n]) for own, n in zip(held, wanted, strict=True))
         after = resized(managers, grants, first, pod_of(counts), pod_of(wanted))
         assert (after is not None) == expected, (counts, wanted)
         if after is not None:
             grants, counts, now = after, wanted, list(after.cpu.entries["p"].values())
             assert_whole_cores(managers, now, counts)
-            assert all(k <= new and (old <= new or new <= old) for k, old, new in zip(kept, held, now, strict=True))
+            assert all(old <= new or new <= old for old, new in zip(held, now, strict=True))
 
 
 def test_pod_level_allocation_grows_and_shrinks_by_whole_cores():

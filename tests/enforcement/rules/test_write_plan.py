@@ -304,3 +304,15 @@ def test_write_order_is_always_valid_for_cgroup_v1(change: Change) -> None:
     observed = {key: Observed(cpus, cpus) for key, cpus in kernel.sets.items()}
     assert pins(change.after, {}, observed, THEIRS).pins == ()
     assert list(plan.pins) == sorted(plan.pins, key=lambda pin: pin.step)
+
+
+@pytest.mark.parametrize("pod_cpus", [None, "4-7"], ids=["container", "pod-level"])
+def test_container_that_is_moved_has_all_its_cpus_after_each_write(pod_cpus) -> None:
+    """The agent can be killed between any two writes."""
+    after = make_grants("0-3", {"u": pod_cpus} if pod_cpus else None, u_db="4-7")
+    observed = observed_cgroups(u="2-5" if pod_cpus else "0-7", u_db="2-5")
+    kernel = StrictKernel({key: seen.cpus for key, seen in observed.items()}, {key_of("u_db"): key_of("u")})
+    for pin in pins(after, {}, observed, THEIRS).pins:
+        kernel.write(pin)
+        assert len(kernel.sets[key_of("u_db")]) == 4
+    assert kernel.sets == {key: intent(key, after, {}, THEIRS).settings.cpus for key in observed}

@@ -100,6 +100,9 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed], pool_chang
         if wanted.settings.cpus is None and intents.exclusive:
             starved.append(key)
         sets = dict(_plan_cpuset_writes(seen, wanted, _unchanged_cpus_of_parent_pod(key, observed, intents)))
+        if _moves_at_once(key, seen, intents):
+            sets.pop(PinStep.SHRINK, None)
+            sets[PinStep.GRANT] = wanted.own
         if sets and key in bridged and seen.cpus and wanted.settings.cpus:
             sets = {PinStep.BRIDGE: seen.cpus | wanted.settings.cpus, PinStep.WIDEN: wanted.settings.cpus}
         pod = observed.get(PodCgroup(key.pod)) if isinstance(key, ContainerCgroup) else None
@@ -131,9 +134,22 @@ def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, O
     return observed[above].effective & (intents.of(above).settings.cpus or CPUSet())
 
 
+def _moves_at_once(key: CgroupKey, observed: Observed, intents: Intents) -> bool:
+    """Return whether a container exchanges some exclusive CPUs for others, and nothing else is allocated those that it leaves.
+
+    If it left them first, a kill of the agent could leave it with too few.
+    """
+    wanted = intents.of(key)
+    left = observed.effective - (wanted.settings.cpus or observed.effective)
+    is_exchange = isinstance(key, ContainerCgroup) and left and not wanted.own <= observed.effective
+    return bool(is_exchange) and not left & intents.exclusive
+
+
 def _needs_bridge(key: ContainerCgroup, observed: Mapping[CgroupKey, Observed], intents: Intents) -> bool:
     """Return whether the first step of `_plan_cpuset_writes` would leave a container outside the CPUs that its pod keeps."""
     wanted, cpus = intents.of(key), observed[key].effective
+    if _moves_at_once(key, observed[key], intents):
+        return not cpus <= _unchanged_cpus_of_parent_pod(key, observed, intents)
     if wanted.settings.cpus is None or cpus & wanted.settings.cpus:
         return False
     first = cpus if wanted.own else wanted.settings.cpus

@@ -1,4 +1,4 @@
-"""A guest step that lowers the memory of pods whose limits are full of cache, all at once."""
+"""A guest step that lowers the memory of pods whose limits are full of cache, several at once."""
 
 from __future__ import annotations
 
@@ -113,5 +113,9 @@ def shrink(server: APIServer, pods: dict[str, tuple[str, bool]]) -> dict[str, An
 def page_cache() -> Any:
     with node_with_api_server(housekeeping="10s") as server:
         start_agent()
-        kills = count_kills()
-        return shrink(server, ALONE) | shrink(server, WITH_SIDECARS) | {"kills": count_kills() - kills}
+        seen, kills = {}, count_kills()
+        sidecars = list(WITH_SIDECARS.items())
+        for pods in ALONE, dict(sidecars[:2]), dict(sidecars[2:]):  # a NUMA node cannot cache more at once
+            Path("/proc/sys/vm/drop_caches").write_text("1")
+            seen |= shrink(server, pods)
+        return seen | {"kills": count_kills() - kills}

@@ -29,6 +29,8 @@ def with_start_cpus(managers: Managers, state: State, uid: str) -> Managers:
     always_shared = cpu.default & managers.cpu.reserved
     own, shared = known.own, set(known.shared)
     for other, record in state.pods.items():
+        if not record.starts:
+            continue
         for name, start in record.starts.items():
             if other == uid:
                 own = {**own, name: start.cpus}

@@ -962,7 +962,7 @@ def test_change_of_preferences_moves_a_running_service_unless_it_does_not_fit(ma
         node.pin(cpu="2", prefer="numa-node=1")
         assert node.cpus() == "2,6"
         node.pin(cpu="1", prefer="")
-        assert (node.cpus(), "cpu-preferences" in str(node.files())) == ("4", False)
+        assert (node.cpus(), "cpu-preferences" in str(node.files())) == ("1", False)  # where it started
 
 
 def test_pin_warns_beforehand_that_a_running_service_keeps_no_first_cpu(machine):

@@ -76,7 +76,9 @@ def admit_pod(
             check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
     except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
-    managers = with_start_cpus(managers, state, pod.uid)
+    asked = exclusive_requests(pod, gates)
+    if asked.cpus or asked.pod_cpus:  # only these pods pay for a visit of all the others
+        managers = with_start_cpus(managers, state, pod.uid)
     amounts = amounts or PodAmounts()
     changing = amounts.census(state.pods).changing.values()
     held = hold_back(state.grants, changing)

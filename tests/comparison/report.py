@@ -169,16 +169,17 @@ def describe_decision(history, event, uid, before, old, new):
     return size, "\n    ".join(lines)
 
 
+def count_steps_without_first_cpu(answers) -> int:
+    first, *later = (get_cpus(read_state(answer).grants.cpu, RESIZED) for answer in answers.values())
+    return sum(not first & cpus for cpus in later)
+
+
 def compare_round_trip(report, trip, decide_old, decide_new) -> None:
     """Compare the pod and its mark after its return, and then the place of the next pod. That is one decision."""
     history, runs = trip.history, (trip.run(decide_old), trip.run(decide_new))
     returned = [read_state(answers["round trip"]) for answers in runs]
     was, now = (measure(history, RESIZED, state) for state in returned)
-    first = [read_state(answers["start"]).grants.cpu for answers in runs]
-    was[NO_FIRST_CPU], now[NO_FIRST_CPU] = (
-        int(get_cpus(cpu, RESIZED).mask & get_cpus(state.grants.cpu, RESIZED).mask == 0)
-        for cpu, state in zip(first, returned, strict=True)
-    )
+    was[NO_FIRST_CPU], now[NO_FIRST_CPU] = map(count_steps_without_first_cpu, runs)
     was[NEW_MARK], now[NEW_MARK] = (
         int(RESIZED in answers["round trip"]["misaligned"] and RESIZED not in answers["start"]["misaligned"])
         for answers in runs

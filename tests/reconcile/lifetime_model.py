@@ -675,6 +675,8 @@ class Life(Model):
         moved = [name for name in names if entries[0].get(name) != entries[1].get(name)]
         if len(moved) != 1 or self.is_pod_level(uid) or before.is_pod_level(uid):
             return  # so do the containers of a pod
+        if self.policy.pod_scope and uid in self.devices and len(self.numa_nodes(new.held_by(uid))) > 1:
+            return  # with other CPUs, the pod's topology hint may no longer be a preferred one
         had, has = (set(each.get(moved[0], ())) for each in entries)
         free = set(new.default - self.config.reserved_cpus)
         for (other, name), first in self.first_cpus.items():
@@ -686,7 +688,7 @@ class Life(Model):
             if key != (uid, moved[0]):
                 given_up, gained = (has - had, first), (free, free)
             elif len(has) < len(had):
-                given_up, gained = (has, has), (had - has, first)
+                given_up, gained = (has, has), (had - has - set(self.config.reserved_cpus), first)
             else:
                 given_up, gained = (has - had, has), (free, first)
             assert not self.list_caches(*given_up) & self.list_caches(*gained), f"{key} could have kept a first CPU"

@@ -34,8 +34,10 @@ def with_start_cpus(managers: Managers, state: State, uid: str) -> Managers:
         for name, start in record.starts.items():
             if other == uid:
                 own = {**own, name: start.cpus}
-            elif not start.cpus.mask & always_shared.mask and name not in cpu.entries.get(other, ()):
-                shared.add(start.cpus & cpu.default)
+            elif not start.cpus.mask & always_shared.mask:
+                exclusive = cpu.entries.get(other, {}).get(name, CPUSet())
+                if not exclusive & managers.cpu.topology.all:
+                    shared.add(start.cpus & cpu.default)
     in_order = sorted(filter(None, shared), key=lambda cpus: (len(cpus), cpus.mask))
     found = StartCPUs(own, tuple(in_order))
     return managers if found == known else replace(managers, start_cpus=found)

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from pinfold.model.cpuset import CPUSet, union
+from pinfold.model.cpuset import CPUSet, NodeMask, union
 from pinfold.model.state import CPUState, Grants, nodes_of
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
 from pinfold.policies.cpumanager.growth import grow
@@ -47,6 +47,7 @@ _Result = TypeVar("_Result", bound=_Allocation)
 
 class _Alignment(NamedTuple):
     cpus_by_node: Mapping[int, int]
+    memory_nodes: NodeMask
     isolated_cpus: int
     spread: tuple[int, ...]  # measures that must not grow
 
@@ -167,20 +168,25 @@ class _Search(Generic[_Result]):
                     self.managers = managers
                     return
         elif taken:
-            for offered in dict.fromkeys(self._list_offers(started, held, len(taken), free - hidden, free)):
+            for offered in dict.fromkeys(self._list_offers(started, held, taken, free - hidden, free)):
                 if self._try(self.managers, free - offered) and name not in self._list_displaced(self.best_grants):
                     return
 
-    def _list_offers(self, started: CPUSet, held: CPUSet, count: int, *pools: CPUSet) -> Iterator[CPUSet]:
-        """Yield sets of at least `count` free CPUs, from which an allocation cannot take enough without one of `started`."""
+    def _list_offers(self, started: CPUSet, held: CPUSet, taken: CPUSet, *pools: CPUSet) -> Iterator[CPUSet]:
+        """Yield free CPUs to take instead of `taken`, among which an allocation cannot do without one of `started`."""
+        topology = self.manager.topology
         of_pod = union(self.managers.start_cpus.own.values())
         for pool in dict.fromkeys(pools):
             seeds = [of_pod & pool, started & pool, *self._list_seeds(started & pool, pool)]
             for seed in seeds if started & pool else ():
+                nodes = numa_nodes_of(topology, seed) or 0
+                near = cpus_of_numa_nodes(self.manager, nodes)
+                elsewhere = taken - near if taken & near else CPUSet()  # the pod's other NUMA nodes stay as they are
+                count = len(taken - elsewhere)
                 if len(seed) < count and self.manager.options.full_pcpus_only:
-                    seed = self.manager.topology.whole_cores_of(seed) & pool
+                    seed = topology.whole_cores_of(seed) & pool
                 with suppress(NotEnoughCPUs, SMTAlignmentError):
-                    yield grow(self.manager, pool, held | seed, count - len(seed), None)
+                    yield elsewhere | grow(self.manager, pool - elsewhere, held | seed, count - len(seed), nodes)
 
     def _list_seeds(self, cpus: CPUSet, pool: CPUSet) -> Iterator[CPUSet]:
         """Yield one of these CPUs for each uncore cache and NUMA node. If possible, its whole core is in `pool`."""
@@ -256,18 +262,19 @@ class _Search(Generic[_Result]):
             return False
         for name, old in usual.items():
             new = other[name]
-            if new.isolated_cpus != old.isolated_cpus or not self._may_move(old.cpus_by_node, new.cpus_by_node):
+            if new.isolated_cpus != old.isolated_cpus or not self._may_move(old, new):
                 return False
             if any(now > before for before, now in zip(old.spread, new.spread, strict=True)):
                 return False
         return True
 
-    def _may_move(self, old: Mapping[int, int], new: Mapping[int, int]) -> bool:
-        """Return whether the new numbers of CPUs by NUMA node are as good. Another group of nodes may be further apart."""
-        if len(new) == 1 and not self.keeps_nodes:
+    def _may_move(self, old: _Alignment, new: _Alignment) -> bool:
+        """Return whether the new NUMA nodes are as good. Another group of several nodes may be further apart."""
+        if self.keeps_nodes:
+            return (new.cpus_by_node, new.memory_nodes) == (old.cpus_by_node, old.memory_nodes)
+        if len(new.cpus_by_node) == 1 or new.cpus_by_node == old.cpus_by_node:
             return True
-        is_divided = self.keeps_nodes or self.manager.options.distribute_across_numa
-        return new == old if is_divided else new.keys() == old.keys()
+        return new.cpus_by_node.keys() == old.cpus_by_node.keys() and not self.manager.options.distribute_across_numa
 
     def _measure_alignment(self, result: _Result) -> dict[str, _Alignment]:
         """Return the alignment of each container, and of the pod ("")."""
@@ -288,5 +295,5 @@ class _Search(Generic[_Result]):
             is_unpreferred = hint is not None and not hint.preferred
             spread = (sockets, caches, cores, len(remote), memory_nodes.bit_count(), is_unpreferred)
             by_node = Counter(topology.by_id[cpu].numa for cpu in cpus & topology.all)
-            alignments[name] = _Alignment(by_node, len(cpus & self.manager.isolated), spread)
+            alignments[name] = _Alignment(by_node, memory_nodes, len(cpus & self.manager.isolated), spread)
         return alignments

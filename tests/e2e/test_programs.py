@@ -8,6 +8,7 @@ import tempfile
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
@@ -77,7 +78,8 @@ class ClusterNode:
             with StateStore(cluster.path("/var/lib/pinfold")) as store:
                 store.save(replace(store.load(datetime.now(UTC)).state, boot_id="earlier"))
             wait_until(lambda: cluster.restarts(SERVERS) > restarts, "the container's start", **POLLING)
-            wait_until(lambda: "ready to accept" in cluster.kubectl("logs", SERVERS), "the servers", **POLLING)
+            read_log = partial(cluster.kubectl, "logs", SERVERS)
+            wait_until(lambda: "ready to accept" in read_log(), read_log, **POLLING)
 
 
 def run_history(cluster, *, has_pinfold=True, kill=None):

@@ -87,7 +87,7 @@ def run_report(connection: socket.socket) -> None:
 POSTGRESQL = Program(
     "PostgreSQL",
     "{ [ -d /data/db ] || cp -r /usr/share/pgdata /data/db; } && rm -f /data/db/postmaster.pid && "
-    f"exec {POSTGRESQL_BIN}/postgres -D /data/db -h 127.0.0.1 -k /data -B 16MB",
+    f"exec {POSTGRESQL_BIN}/postgres -D /data/db -h 127.0.0.1 -k '' -B 16MB",
     5432,
     write_row,
 )

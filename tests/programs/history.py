@@ -124,9 +124,10 @@ class History:
                 self._killer.join()
                 assert self._is_agent_dead, "the agent was not killed"
             for name, before in restarts.items():
-                restarts[name] = self._node.read_container_status(name)["restartCount"]
+                status = self._node.read_container_status(name)
+                restarts[name] = status["restartCount"]
                 if restarts[name] > before:  # a reboot counts as one
-                    self._record(f"pod {name}, {restarts[name] - before} restarts", "restarted")
+                    self._record(f"pod {name}, {restarts[name] - before} restarts", str(status["lastState"]))
             after_step(self._step)
         for name in restarts:
             self._node.delete(name)
@@ -208,6 +209,7 @@ class History:
             "imagePullPolicy": "Never",
             "command": ["/usr/bin/bash", "-c", script],
             "resources": resources,
+            "terminationMessagePolicy": "FallbackToLogsOnError",
             "volumeMounts": mounts,
             "securityContext": {"runAsUser": NOBODY},
         }

@@ -55,6 +55,8 @@ def test_pods_with_several_gpus_keep_the_rules(seeds) -> None:
         pytest.param(range(3), (), id="quick"),
         pytest.param(range(3, 40), (), id="long", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
+        pytest.param([92], (), id="one-cpu-for-each-neighbor", marks=pytest.mark.long),
+        pytest.param([2], EVERY, id="uneven-cores", marks=pytest.mark.long),
         pytest.param(range(2000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(200), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
     ],
@@ -62,3 +64,9 @@ def test_pods_with_several_gpus_keep_the_rules(seeds) -> None:
 def test_containers_keep_a_first_cpu_through_fractions(seeds, captured) -> None:
     for seed in seeds:
         live(seed, captured, steps=FRACTION_STEPS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [22, 47, 48, 56])
+def test_container_with_gpus_on_two_numa_nodes_keeps_a_first_cpu(seed) -> None:
+    live(seed, (), GPULife, steps=FRACTION_STEPS)

@@ -143,7 +143,9 @@ class _Search(Generic[_Result]):
         hidden = dedicated | union(self._one_cpu_of(each) for each in at_risk if not each & dedicated)
         if self._try_without(hidden):
             return hidden
-        hidden = CPUSet()
+        hidden = union(map(self._one_cpu_of, at_risk))
+        if not (dedicated and self._try_without(hidden)):
+            hidden = CPUSet()
         for cpus in at_risk:
             if not cpus & hidden and self._try_without(hidden | (one := self._one_cpu_of(cpus))):
                 hidden |= one
@@ -238,6 +240,9 @@ class _Search(Generic[_Result]):
                 return True
             # The lowest NUMA node that has enough CPUs wins, even if they are no longer whole cores.
             nodes = numa_nodes_of(self.manager.topology, self._taken(after)) or 0
+            if self.keeps_nodes:
+                usual_nodes = numa_nodes_of(self.manager.topology, self.usual.grants.cpu.held_by(self.uid)) or 0
+                nodes = self.managers.machine.numa_mask & ~usual_nodes
             if (more := cpus_of_numa_nodes(self.manager, nodes)) <= hidden:
                 break
             hidden |= more
@@ -289,11 +294,12 @@ class _Search(Generic[_Result]):
                 sum(bool(mask & cpus.mask) for mask in masks.values())
                 for masks in (topology.socket_masks, topology.uncore_masks, topology.core_masks)
             )
+            split = len(topology.whole_cores_of(cpus) - cpus)  # `cores` misses that if cores differ in size
             if options.distribute_across_cores:
-                cores = -cores
+                cores, split = -cores, 0
             remote = cpus - cpus_of_numa_nodes(self.manager, memory_nodes) if memory_nodes else CPUSet()
             is_unpreferred = hint is not None and not hint.preferred
-            spread = (sockets, caches, cores, len(remote), memory_nodes.bit_count(), is_unpreferred)
+            spread = (sockets, caches, cores, split, len(remote), memory_nodes.bit_count(), is_unpreferred)
             by_node = Counter(topology.by_id[cpu].numa for cpu in cpus & topology.all)
             alignments[name] = _Alignment(by_node, memory_nodes, len(cpus & self.manager.isolated), spread)
         return alignments

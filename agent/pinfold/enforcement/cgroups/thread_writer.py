@@ -29,7 +29,7 @@ class Scheduler(NamedTuple):
 
     get_affinity: Callable[[int], Set[int]] = os.sched_getaffinity
     set_affinity: Callable[[int, Iterable[int]], None] = os.sched_setaffinity
-    resets_affinities: bool = resets_affinities(os.uname().release)
+    forgets_requests: bool = resets_affinities(os.uname().release)
 
 
 @dataclass(slots=True)
@@ -114,7 +114,7 @@ class ThreadMove:
                 if affinity == wanted:
                     continue
                 # With any other affinity or kernel, the program has chosen it, perhaps before the cpuset had these CPUs.
-                was_reset = affinity == cpuset and self.scheduler.resets_affinities
+                was_reset = affinity == cpuset and self.scheduler.forgets_requests
                 if was_reset and self._set_affinity(thread, wanted):
                     continue
                 if thread in self._errors:

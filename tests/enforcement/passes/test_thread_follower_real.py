@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.daemon.enforce.kubelet_node import beside  # noqa: F401
-from tests.harness.agents import affinity
+from tests.harness.agents import affinity, pod_text
+from tests.harness.enforcing_agent import agent  # noqa: F401
 from tests.harness.waiting import wait_for_value, wait_until
 from tests.support.kube.servers import pod
 
@@ -80,16 +81,16 @@ class Server:
 
     @contextmanager
     def without_agent(self, restarts):
-        agent = self.node.agent
-        agent.control.call("look", {})  # the last change is complete
+        daemon = self.node.agent
+        daemon.control.call("look", {})  # the last change is complete
         if restarts:
-            agent.kill()
+            daemon.kill()
             yield
-            agent.start()
+            daemon.start()
         else:
-            agent.process.send_signal(signal.SIGSTOP)
+            daemon.process.send_signal(signal.SIGSTOP)
             yield
-            agent.process.send_signal(signal.SIGCONT)
+            daemon.process.send_signal(signal.SIGCONT)
 
     def wait_until_all_threads_have_the_cpuset(self):
         wait_for_value(self.list_affinities, {frozenset(self.cpuset)})
@@ -138,3 +139,20 @@ def test_thread_that_is_bound_to_a_new_cpu_stays_while_the_others_follow(db):
         wait_until(lambda: frozenset({1}) in db.list_affinities())
         os.sched_setaffinity(db.process.pid, {0})
     wait_for_value(db.list_affinities, {frozenset({0}), frozenset(db.cpuset)})
+
+
+def test_command_of_a_manifest_pod_that_requests_its_first_pool_gets_the_present_one(agent):  # noqa: F811
+    for name, cpu in (("db", "1"), ("web", "")):
+        agent.manifest(name, pod_text(name, cpu))
+        agent.until_pod(name)
+    client, pid = agent.run_in("web", "exec sleep 600")
+    with client:
+        try:
+            first = affinity(pid)
+            agent.remove("db")
+            present = wait_until(lambda: 1 in affinity(pid) and affinity(pid))
+            agent.control.call("look", {})
+            os.sched_setaffinity(pid, first)
+            wait_for_value(lambda: affinity(pid), present)
+        finally:
+            os.kill(pid, signal.SIGKILL)

@@ -457,7 +457,7 @@ def test_request_that_arrives_during_the_check_is_handled_before_the_next_contai
 def test_check_that_has_used_its_time_continues_in_later_periods(tmp_path):
     with running(tmp_path, cpu="2") as db:
         workers = start_workers_in_three_containers(db)
-        db.cpu_times = count(step=0.05)  # each container takes the time of nearly two periods
+        db.cpu_times = count(step=0.033)  # each container takes the time of nearly two periods
         strays = []
         for _ in range(4):
             db.node.cgroups.threads.begin_period(db.node.cgroups.located)

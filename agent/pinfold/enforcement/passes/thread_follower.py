@@ -29,9 +29,9 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.policies.pods.qos import has_qos_cgroup
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
-# The CPU time for the check in each period, which is 0.3% of the default period. Reading a thread takes longer on a machine
+# The CPU time for the check in each period, which is 0.2% of the default period. Reading a thread takes longer on a machine
 # with more CPUs, so no number of threads would be right everywhere. The other containers follow in the next period.
-_CHECK_SECONDS = 0.03
+_CHECK_SECONDS = 0.02
 
 
 class _Placement(NamedTuple):

@@ -81,7 +81,7 @@ def follow_unreported_increases(
     found, observed: what a pass has read. Other cgroups keep their entries in `previous`.
     """
     raised = {drift.key: now_seconds + REPORT_SECONDS for drift in found if drift.setting == "quota"}
-    kept = {}
+    kept: dict[CgroupKey, float] = {}
     for key, due_seconds in {**raised, **previous}.items():
         if isinstance(key, QOSCgroup) or key.pod not in pods or pods[key.pod].source not in KUBELET_SOURCES:
             continue

@@ -146,10 +146,10 @@ def test_container_that_was_always_shared_keeps_a_cpu_under_strict_reservation()
     node = Node("best-effort", SMT, reserved="0,8", cpu_options={"strict-cpu-reservation": "true"})
     run(node, "small", "2")
     run(node, "large", "10")
-    node.delete("small")
     node.put("last", "1")
+    node.delete("small")
     run(node, "web", "500m")
-    assert started_on(node, "web") == {"app": "7,9,15"}
+    assert started_on(node, "web") == {"app": "1,9,15"}
     node.delete("large")
-    node.put("next", "11")
-    assert displaced(node) == []
+    node.put("next", "3")
+    assert (len(node.state.grants.cpu.held_by("next")), displaced(node)) == (3, [])

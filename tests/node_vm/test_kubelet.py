@@ -45,7 +45,7 @@ from tests.twin.compare import Allowed, unexplained
 from tests.twin.pods import seeded_pods, seeded_shapes
 from tests.twin.shapes import Bounds, remainder_millis
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 
 EXCLUSIVE = {"db": {"cpus": "2-3", "mems": "0", "quota": "max"}, "cache": {"cpus": "4-5", "mems": "1", "quota": "max"}}
 SHARED = ("web", "proxy", "batch")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from contextlib import closing, contextmanager
 
@@ -101,3 +102,17 @@ def test_container_that_the_kubelet_restarts_for_the_resize_gets_no_event(tmp_pa
         node.pods["db"]["status"]["conditions"] = [{"type": "PodResizeInProgress", "status": "True"}]
         iterate(node)
         assert len(warnings()) == count
+
+
+def test_explain_warns_before_a_resize_takes_the_last_first_cpu(tmp_path) -> None:
+    node = Kubelet(tmp_path)
+    with node.warnings() as warnings:
+        node.put("batch", "7")
+        node.put("db", "500m")
+        node.put("batch", "6")
+        resized = copy.deepcopy(node.pods["db"])
+        for sizes in resized["spec"]["containers"][0]["resources"].values():
+            sizes["cpu"] = "1"
+        manifest = json.dumps({"apiVersion": "v1", "kind": "Pod", **resized})
+        text = node.daemon.call("explain", {"manifest": manifest})["pods"][0]["text"]
+        assert ("keeps none of the CPUs on which it started (0)" in " ".join(text.split()), warnings()) == (True, [])

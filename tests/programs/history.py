@@ -232,7 +232,9 @@ class History:
         """A resize that the kubelet cannot apply is harm too."""
         deadline = time.monotonic() + 10 * self._setup.stall_seconds
         wait_until(lambda: self._has_size() or time.monotonic() > deadline, timeout=3600, interval=0.5)
-        if not self._has_size():
+        # On cgroup v1, this decrease can need the agent to lower the container's quota. The programs keep their larger size.
+        may_wait = self._is_agent_dead and self._step == "fraction"
+        if not (self._has_size() or may_wait):
             self._record("the resize", f"{self._cpu} CPUs and {self._mib}Mi were not applied")
 
     def _start_killer(self) -> None:

@@ -150,14 +150,14 @@ def test_long_names_keep_their_end_and_badges_are_whole(agent: Agent, browser: B
     for name in names:
         agent.manifest(name, pod_text(name, "2"))
     agent.until(lambda status: len(status["pods"]) == 2)
-    agent.manifest(names[0], pod_text(names[0], "4"))
+    agent.manifest(names[0], pod_text(names[0], "64"))
     agent.until(lambda status: any(pod["resize"] == "infeasible" for pod in status["pods"]))
     for width, cut_starts in ((1440, 0), (390, 2)):
         metrics = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
         browser.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})
         browser.open(address(agent))
         assert browser.run(_CUT) == {"starts": cut_starts, "ends": 0, "badges": [False]}
-    assert "main: cpu 2 → 4" in browser.run(_TEXT)
+    assert "main: cpu 2 → 64" in browser.run(_TEXT)
 
 
 def test_filter_finds_pod_and_highlights_its_cpus(agent: Agent, browser: Browser) -> None:

@@ -50,7 +50,7 @@ def test_every_view_states_a_verdict_once_and_in_cpus(tmp_path: Path, capsys: py
         agent.manifest("web", pod_text("web", "2"))
         agent.until(lambda status: len(status["pods"]) == 2)
         agent.manifest("db", queued_pod_text("db", "10", "team"))
-        agent.manifest("web", pod_text("web", "1"))
+        agent.manifest("web", pod_text("web", "64"))
         agent.manifest("big", queued_pod_text("big", "10", "team"))
         status = agent.until(lambda now: now["refused"] and all(pod["resize"] == "infeasible" for pod in now["pods"]))
         control = f"--socket={tmp_path / 'control.sock'}"

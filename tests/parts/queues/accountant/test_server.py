@@ -258,7 +258,7 @@ def test_pod_from_manifest_file_cannot_exceed_queue_limit(tmp_path: Path) -> Non
         wait_until(lambda: "exceeds limit 3 cores" in agent.log())
         assert allocated_cpu() == 2000
         request_cpu("3")  # fits the queue, so the node decides
-        wait_until(lambda: "guaranteed_pod_cpu_manager_static_policy" in agent.log())
+        wait_until(lambda: allocated_cpu() == 3000)
 
 
 def test_pods_from_files_are_charged_like_api_server_pods(tmp_path: Path) -> None:

@@ -18,13 +18,15 @@ from tests.node_vm.inside_twin import list_cgroups, start_agent
 
 FIRST_MIB, CACHE_MIB, LAST_MIB = 128, 56, 40
 LAST_POD_LEVEL_MIB = 56  # less than the sum of two containers, so that their cache is not all that must go
-_FILL = f"dd if=/dev/zero of=file bs=1M count={CACHE_MIB + 8} status=none"
+_FILL = f"dd if=/dev/zero of=file bs=1M count={CACHE_MIB + 8} status=none conv=fsync"
+# Its unwritten pages fit the new limit. Otherwise, the resize would stay blocked.
+_WRITE = "dd if=/dev/zero of=file bs=1M count=8 seek=$mib status=none conv=notrunc,fsync"
 _LOOK_UP = "import os; [os.path.exists(f'{number:0250}') for number in range(90_000)]"
 # They pause, because all emulated CPUs share one host thread.
 PROGRAMS = {
     "idle": f"{_FILL} && exec sleep 100000",
     "reader": f"{_FILL} && while cat file > /dev/null; do sleep 1; done",
-    "writer": f"while {_FILL} conv=notrunc; do sleep 3; done",
+    "writer": f"while sleep 1; do for mib in $(seq 0 8 {CACHE_MIB}); do {_WRITE} || exit; done; done",
     "dentries": f'python3 -IS -c "{_LOOK_UP}" && exec sleep 100000',
 }
 # by pod: its program, and whether a sidecar runs it too

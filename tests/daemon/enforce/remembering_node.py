@@ -54,6 +54,7 @@ class CachingKernel(ScriptedV2):
 
     def __init__(self, root: Path) -> None:
         self.needed: dict[Path, int] = {}  # in bytes, by a container's directory
+        self.unwritten: dict[Path, int] = {}
         self.peaks: dict[Path, int] = {}  # an earlier usage
         self.readers: set[Path] = set()
         self.ceilings: dict[Path, int] = {}  # the usage after a reclaim
@@ -70,7 +71,7 @@ class CachingKernel(ScriptedV2):
         directory = Path(path).parent
         needed, usage = self.measure(directory)
         peak = max(usage, self.peaks.get(directory, 0))
-        stat = f"anon {needed}\ninactive_file {usage - needed}"
+        stat = f"anon {needed}\ninactive_file {usage - needed}\nfile_writeback {self.unwritten.get(directory, 0)}"
         return str({"memory.current": usage, "memory.peak": peak, "memory.stat": stat}[Path(path).name])
 
     def write(self, path: str | Path, text: str) -> None:

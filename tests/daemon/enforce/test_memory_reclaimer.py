@@ -180,6 +180,29 @@ def test_cache_that_is_not_written_back_yet_is_reclaimed_later(here):
     complete(here, pod)
 
 
+def test_writer_keeps_its_cache_until_its_unwritten_pages_have_fitted_the_new_limit_for_a_while(here):
+    """The kernel kills a program whose limit is lowered to such pages, and the kubelet judges by earlier statistics."""
+    pod = start_reader(here)
+    unwritten, directory = here.node.kernel.unwritten, here.node.directory(pod, "app")
+    for mib in (60, 0, 60, 0):
+        unwritten[directory] = mib * MIB
+        if pod.error != BLOCKED:
+            shrink(here, pod)
+        here.agent.follow_memory(WATCH_SECONDS - 1)
+    assert here.list_reclaimed() == {}
+    here.agent.follow_memory(1)
+    complete(here, pod)
+
+
+def test_unwritten_pages_that_reach_the_new_limit_end_the_attempt(here):
+    pod = begin_attempt(here)
+    here.node.kernel.unwritten[here.node.directory(pod, "app")] = 60 * MIB
+    here.agent.follow_memory()
+    here.node.kernel.unwritten.clear()
+    assert_no_more_reclaim(here)
+    assert "not written back yet" in here.agent.events[-1].message
+
+
 @long
 def test_revert_ends_the_attempt_before_the_kubelet_has_answered(here):
     pod = begin_attempt(here)

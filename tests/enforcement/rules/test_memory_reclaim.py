@@ -12,7 +12,13 @@ MIB = 1 << 20
 
 
 def decrease(limit=128, usage=320, needed=20, peak=320):
-    return Decrease(limit_bytes=limit * MIB, usage_bytes=usage * MIB, needed_bytes=needed * MIB, peak_bytes=peak * MIB)
+    return Decrease(
+        limit_bytes=limit * MIB,
+        usage_bytes=usage * MIB,
+        needed_bytes=needed * MIB,
+        unwritten_bytes=0,
+        peak_bytes=peak * MIB,
+    )
 
 
 @given(st.integers(0, 1 << 22), st.integers(4, 1 << 22), st.integers(0, 1 << 22))

@@ -63,6 +63,7 @@ class Attempt:
         self._announce = announce
         self._clock = clock
         self._began = clock()
+        self._watched_since = self._began  # a peak of unwritten cache begins the watch again
         self._is_reclaiming = False
 
     def _run(self) -> None:
@@ -97,14 +98,25 @@ class Attempt:
                 sizes = f"{decrease.needed_bytes >> 20}Mi without its cache, and its new limit is {decrease.limit_bytes >> 20}Mi"
                 self.give_up(f"{subject} needs {sizes}; {_NEXT_ATTEMPT}")
                 return None
-        seconds = self._clock() - self._began
-        if seconds >= ATTEMPT_SECONDS:
-            if self._is_reclaiming:
+        now = self._clock()
+        is_blocked = any(each.is_blocked for each in decreases.values())
+        has_too_much_unwritten = not all(each.fits_with_unwritten_cache for each in decreases.values())
+        is_over = now - self._began >= ATTEMPT_SECONDS
+        if has_too_much_unwritten and (self._is_reclaiming or is_over):
+            self.give_up(
+                f"the new limit is too small for the pod's cache that is not written back yet; {_NEXT_ATTEMPT}"
+            )
+            return None
+        if is_over:
+            if self._is_reclaiming or is_blocked:
                 self.give_up(f"the kubelet has not applied the limit within {ATTEMPT_SECONDS} s; {_NEXT_ATTEMPT}")
             return None
         if not self._is_reclaiming:
-            is_watching = seconds < WATCH_SECONDS and any(each.may_be_between_peaks for each in decreases.values())
-            if is_watching or not any(each.is_blocked for each in decreases.values()):
+            if has_too_much_unwritten:  # a program that has stopped writing fits after the writeback
+                self._watched_since = now
+            has_had_peak = self._watched_since > self._began
+            may_have_peaks = has_had_peak or any(each.may_be_between_peaks for each in decreases.values())
+            if not is_blocked or (may_have_peaks and now - self._watched_since < WATCH_SECONDS):
                 return _QUIET_SECONDS
             self._is_reclaiming = True
             message = (

@@ -26,6 +26,7 @@ def read_decrease(files: CgroupFiles, directory: str, limit_bytes: int) -> Decre
         limit_bytes=limit_bytes,
         usage_bytes=usage_bytes,
         needed_bytes=subtract_cache(usage_bytes, stat),
+        unwritten_bytes=stat.get("file_dirty", 0) + stat.get("file_writeback", 0),
         peak_bytes=int(files.read(f"{directory}/memory.peak")),
     )
 

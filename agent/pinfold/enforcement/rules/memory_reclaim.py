@@ -30,6 +30,7 @@ class Decrease:
     limit_bytes: int  # the new one
     usage_bytes: int
     needed_bytes: int  # see `subtract_cache`
+    unwritten_bytes: int  # the cache that is dirty, or is being written back
     peak_bytes: int  # the highest usage so far
 
     @property
@@ -43,10 +44,16 @@ class Decrease:
         return self.needed_bytes + LEAST_CACHE_BYTES <= self.limit_bytes
 
     @property
+    def fits_with_unwritten_cache(self) -> bool:
+        """Whether the program would fit the limit now. If the limit is full of unwritten cache, the kernel kills the program."""
+        return self.needed_bytes + self.unwritten_bytes + LEAST_CACHE_BYTES <= self.limit_bytes
+
+    @property
     def may_be_between_peaks(self) -> bool:
         """Whether the program needs half of the limit, or has freed enough since its highest usage to have exceeded it."""
         freed_bytes = self.peak_bytes - self.usage_bytes
-        return self.needed_bytes + max(self.needed_bytes, freed_bytes) >= self.limit_bytes
+        in_use_bytes = self.needed_bytes + self.unwritten_bytes
+        return in_use_bytes + max(in_use_bytes, freed_bytes) >= self.limit_bytes
 
     @property
     def excess_bytes(self) -> int:

@@ -564,7 +564,8 @@ def test_a_first_limit_must_cover_the_usage_without_the_page_cache(node):
     node.restart()
     group = node.kernel.root / "system.slice/db.service"
     (group / "memory.current").write_text(str(500 << 20))
-    (group / "memory.stat").write_text(f"file {450 << 20}\nactive_file {38 << 20}\ninactive_file {400 << 20}\n")
+    stat = {"file": 450, "shmem": 12, "active_file": 38, "inactive_file": 400}
+    (group / "memory.stat").write_text("".join(f"{name} {mib << 20}\n" for name, mib in stat.items()))
     with pytest.raises(AgentError, match=r"db\.service uses 62Mi of memory .* at a limit of 61Mi"):
         node.pin(cpu="2", memory="61Mi")
     assert (node.files(), node.pods()) == ({}, {})

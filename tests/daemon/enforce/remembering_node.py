@@ -71,7 +71,8 @@ class CachingKernel(ScriptedV2):
         directory = Path(path).parent
         needed, usage = self.measure(directory)
         peak = max(usage, self.peaks.get(directory, 0))
-        stat = f"anon {needed}\ninactive_file {usage - needed}\nfile_writeback {self.unwritten.get(directory, 0)}"
+        cache, unwritten = usage - needed, self.unwritten.get(directory, 0)
+        stat = f"anon {needed}\nfile {cache}\ninactive_file {cache}\nfile_writeback {unwritten}"
         return str({"memory.current": usage, "memory.peak": peak, "memory.stat": stat}[Path(path).name])
 
     def write(self, path: str | Path, text: str) -> None:

@@ -84,6 +84,22 @@ def test_cache_that_a_reader_has_refilled_is_reclaimed_again(here):
     complete(here, pod)
 
 
+def test_cache_that_is_refilled_between_two_reads_is_not_taken_for_the_programs_own_memory(here, monkeypatch):
+    pod = begin_attempt(here)
+    measure = here.node.kernel.measure
+
+    def measure_and_refill(directory):
+        found = measure(directory)
+        here.node.kernel.refill(60 * MIB)
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr(here.node.kernel, "measure", measure_and_refill)
+        here.agent.reclaimer.attempts[pod.uid].step()
+    here.agent.follow_memory()
+    assert list_reasons(here) == [("ReclaimingCache", False)]
+
+
 @long
 def test_attempt_begins_before_the_status_shows_the_error(here):
     pod = start_reader(here)

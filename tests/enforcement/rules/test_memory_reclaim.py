@@ -52,3 +52,7 @@ def test_large_program_or_earlier_peak_suggests_further_peaks(changes, expected)
 def test_cached_names_count_as_cache_but_shared_memory_does_not():
     stat = {"file": 50, "shmem": 20, "active_file": 10, "inactive_file": 20, "slab_reclaimable": 40, "slab": 45}
     assert subtract_cache(100, stat) == 30
+
+
+def test_pages_that_the_kernel_is_reclaiming_count_as_cache_but_locked_ones_do_not():
+    assert subtract_cache(100, {"file": 90, "unevictable": 10, "inactive_file": 50}) == 20

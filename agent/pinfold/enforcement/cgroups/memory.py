@@ -21,11 +21,12 @@ def read_decrease(files: CgroupFiles, directory: str, limit_bytes: int) -> Decre
     if present != "max" and int(present) <= limit_bytes:
         return None
     stat = parse_counters(files.read(f"{directory}/memory.stat"))
-    usage_bytes = int(files.read(f"{directory}/memory.current"))
+    # `memory.current` is from another moment, so a reader's new cache would count as the program's own memory.
+    counted_bytes = sum(stat.get(name, 0) for name in ("anon", "file", "kernel", "sock", "hugetlb"))
     return Decrease(
         limit_bytes=limit_bytes,
-        usage_bytes=usage_bytes,
-        needed_bytes=subtract_cache(usage_bytes, stat),
+        usage_bytes=int(files.read(f"{directory}/memory.current")),
+        needed_bytes=subtract_cache(counted_bytes, stat),
         unwritten_bytes=stat.get("file_dirty", 0) + stat.get("file_writeback", 0),
         peak_bytes=int(files.read(f"{directory}/memory.peak")),
     )

@@ -10,6 +10,7 @@ pinfold changes no setting for that. A lower `memory.high` or hard limit would s
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -65,8 +66,10 @@ class Decrease:
 
 def subtract_cache(usage_bytes: int, memory_stat: Mapping[str, int]) -> int:
     """Return the part of a cgroup's memory usage that the kernel cannot drop, on cgroup v2."""
-    # tmpfs, shared memory and locked pages count as `file` too, but are not on the two file lists.
-    return usage_bytes - sum(memory_stat.get(name, 0) for name in ("active_file", "inactive_file", "slab_reclaimable"))
+    stat = Counter(memory_stat)
+    # `file` includes tmpfs, shared memory and locked pages. The two lists lack those, but also the pages under reclaim.
+    file_bytes = max(stat["active_file"] + stat["inactive_file"], stat["file"] - stat["shmem"] - stat["unevictable"])
+    return usage_bytes - file_bytes - stat["slab_reclaimable"]
 
 
 def list_memory_limits(pod: Pod) -> dict[str, int]:

@@ -56,7 +56,7 @@ unprivileged() ( # the name of the copy, commands
     ulimit -n 1024
     weighted tests unshare --pid --fork --kill-child --mount-proc bash -c '"$@"; exit' init \
         setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
-        env -u XDG_CACHE_HOME -u PINFOLD_ROTATION HOME="$work/home" USER=nobody LOGNAME=nobody PATH="$work/bin:/usr/local/bin:/usr/bin:/bin" bash -euc "$2"
+        env -u XDG_CACHE_HOME -u PINFOLD_ROTATION -u PINFOLD_ROTATION_BASE HOME="$work/home" USER=nobody LOGNAME=nobody PATH="$work/bin:/usr/local/bin:/usr/bin:/bin" bash -euc "$2"
 )
 
 stage_test() {

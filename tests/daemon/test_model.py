@@ -341,11 +341,13 @@ class NodeModel(RuleBasedStateMachine):
         return nodes in full
 
     def check_reservations(self) -> None:
-        """A deferred resize reserves no more than its pod lacks, which includes what a repair has taken."""
+        """A pod reserves no more than it lacks after a repair, or for its deferred resize."""
         state = self.node.state
         for each in effective_reservations(self.node.manager.managers, state.grants, state.pods.values()):
             record = state.pods[each.pod.removeprefix("default/")]
-            wanted, held = requests(record.resize.desired), state.grants.cpu.held_by(record.pod.uid)
+            is_deferred = record.resize.state is ResizeState.DEFERRED
+            wanted = requests(record.resize.desired if is_deferred else record.pod)
+            held = state.grants.cpu.held_by(record.pod.uid)
             assert len(each.cpus) <= max(wanted["cpu"] - len(held), 0)
             blocks = [block for block in charged_blocks(state.grants.memory, record.pod.uid) if block.type == "memory"]
             assert sum(each.memory.values()) <= max(wanted["memory"] - sum(block.size for block in blocks), 0)

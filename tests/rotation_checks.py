@@ -57,8 +57,8 @@ CHECKS = {
     ),
     "pythons": Check("2", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
     "page-cache": Check(
-        "2",
-        3,
+        "12",
+        10,
         "vm:kubelet",
         (
             "agent/pinfold/daemon/enforce/memory_reclaimer.py",
@@ -70,7 +70,7 @@ CHECKS = {
     ),
     "vm:programs": Check(
         "12",
-        12,
+        13,
         "vm:kubelet",
         ("agent/pinfold/daemon/enforce/memory_reclaimer.py", "tests/node_vm/inside_programs.py", "tests/programs/"),
         runs_on_oldest=False,
@@ -398,7 +398,7 @@ CHECKS = {
     ),
     "programs": Check(
         "11",
-        9,
+        6,
         "cluster",
         ("agent/pinfold/daemon/gate/late_starts.py", "tests/e2e/test_programs.py", "tests/programs/"),
         runs_on_oldest=False,

@@ -23,6 +23,7 @@ from tests.node_vm.guest import (
     properties,
     run_block,
     run_steps,
+    set_constant,
     sh,
     status,
     until,
@@ -184,6 +185,9 @@ def slice_of(name: str) -> Path:
 def install() -> Any:
     install_unit((JOB / "systemd/config.yaml").read_text())
     allow_slow_passes()
+    # On emulated CPUs, either timeout can hide a missing unit from the check that a step expects to find it.
+    set_constant("pinfold.enforcement.cgroups.systemd.client.TIMEOUT_SECONDS", 60)
+    set_constant("pinfold.support.process.bounded_calls._WAIT_SECONDS", 30.0)
     (UNITS / "worker@.service").write_text(WORKER_UNIT)
     (UNITS / "labourer@.service").symlink_to("worker@.service")
     (UNITS / "own.service").write_text("[Service]\nCPUAffinity=0\nExecStart=/bin/sleep 1\n")

@@ -57,8 +57,8 @@ CHECKS = {
     ),
     "pythons": Check("2", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
     "page-cache": Check(
-        "12",
-        10,
+        "13",
+        19,
         "vm:kubelet",
         (
             "agent/pinfold/daemon/enforce/memory_reclaimer.py",
@@ -70,7 +70,7 @@ CHECKS = {
     ),
     "vm:programs": Check(
         "12",
-        13,
+        22,
         "vm:kubelet",
         ("agent/pinfold/daemon/enforce/memory_reclaimer.py", "tests/node_vm/inside_programs.py", "tests/programs/"),
         runs_on_oldest=False,

@@ -122,6 +122,7 @@ PLATFORMS = {
     "10": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
     "11": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
     "12": Platform(LINUX_7, "1.34.3", CONTAINERD_2, RUNC_1_4),
+    "13": Platform(LINUX_7, "1.34.3", CONTAINERD_2, RUNC_1_4),
 }
 PLATFORM = PLATFORMS[rotation.current_group()]
 KUBERNETES_BIN = Path(os.environ["KUBERNETES_BIN"]).absolute() if os.environ.get("KUBERNETES_BIN") else None

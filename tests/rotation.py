@@ -10,7 +10,7 @@ A test joins a check with `pytest.mark.exhaustive(NAME)`. A run has:
   later commit.
 
 A check of the last two kinds is postponed if the platform cannot run it, or if the run's estimate would exceed LIMIT_MINUTES.
-It runs with its group at the latest, so within thirteen full runs. A machine that keeps no record, as on GitHub, runs it only then.
+It runs with its group at the latest, so within 13 full runs. A machine that keeps no record, as on GitHub, runs it only then.
 The limit does not apply to what PINFOLD_ROTATION names.
 
 The stages share two cores (`estimate_minutes`), so a group has either cluster checks or virtual machines. Not every group has

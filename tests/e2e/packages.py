@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests import rotation
-from tests.systemd.cache import REPOSITORY, SUITE, cached_path, kept, run
+from tests.systemd.cache import PYTHON, REPOSITORY, SUITE, cached_path, kept, run
 
 CONTAINERFILE = REPOSITORY / "examples/kubernetes/Containerfile"
 BASE_IMAGE, IMAGE_PYTHON = re.search(r"^ARG BASE=(python:([\d.]+).*)$", CONTAINERFILE.read_text(), re.M).groups()
@@ -149,6 +149,7 @@ helm = Package("helm", "conda-forge", ("kubernetes-helm=4.2.0",), "bin")
 # Debian's build has no Kubernetes service discovery.
 prometheus = Package("prometheus", "conda-forge", ("prometheus=2.34.0",), "bin")
 python = Package("python", "conda-forge", (f"python={IMAGE_PYTHON}",), "bin")
+guest_python = Package("python", "conda-forge", (f"python={PYTHON}",), "bin")  # the virtual machines install it
 etcd = Package("etcd", "trixie", ("etcd-server=3.5.16",))
 cni = Package("cni", "bookworm", ("containernetworking-plugins=1.1.1",), "usr/lib/cni")
 registry = Package("registry", "bookworm", ("docker-registry=2.8.2",))

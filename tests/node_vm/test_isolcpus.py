@@ -5,16 +5,14 @@ The steps are in `inside_host_twin.py`, `inside_package.py` and `inside_isolcpus
 
 from __future__ import annotations
 
-import compileall
 import re
-import sysconfig
 import tarfile
 from pathlib import Path
 
 import pytest
 
 from release.deb import make
-from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.node_vm.scenario import Seen, compile_for_guest, run_scenario, step
 from tests.systemd.cache import PYTHON, run
 from tests.systemd.document import guide_path, sections, select
 from tests.twin import host
@@ -43,7 +41,7 @@ def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPa
 
 
 def repack(package: Path, directory: Path) -> list[Path]:
-    """Return the package, a newer one with another default configuration, and the bytecode if it can be compiled here.
+    """Return the package, a newer one with another default configuration, and the bytecode.
 
     To save the guest's time, the packages are not compressed, and have the extension modules of its Python only.
     """
@@ -59,9 +57,7 @@ def repack(package: Path, directory: Path) -> list[Path]:
     with (tree / "usr/share/pinfold/config.yaml").open("a") as stream:
         stream.write("# A new comment.\n")
     run([*build, str(newer)])
-    if sysconfig.get_python_version() != PYTHON:
-        return [first, newer]
-    assert compileall.compile_dir(tree / "usr/lib/pinfold/site-packages", quiet=1, stripdir=tree, prependdir="/")
+    compile_for_guest(tree / "usr/lib/pinfold/site-packages", "/usr/lib/pinfold/site-packages")
     with tarfile.open(bytecode, "w") as archive:
         for cache in tree.rglob("__pycache__"):
             archive.add(cache, cache.relative_to(tree))

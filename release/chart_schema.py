@@ -152,7 +152,11 @@ def _config() -> tuple[Schema, dict[str, Schema]]:
             for key, valid in POLICY_OPTIONS.items()
         }
     }
-    sections["EnforcementSection"]["properties"]["hostIsolation"]["anyOf"].append(_FLAG)
+    enforcement = sections["EnforcementSection"]["properties"]
+    enforcement["hostIsolation"]["anyOf"].append(_FLAG)
+    # A schema's error cannot name a replacement, so these two pass, and templates/values/check.yaml rejects them.
+    enforcement["backend"] = {"if": {"const": "cri"}, "else": enforcement["backend"]}
+    enforcement["containersOnly"] = _FLAG
     return config, sections
 
 

@@ -88,3 +88,16 @@ def test_image_tag_of_an_earlier_release_is_rejected(tag):
 @pytest.mark.parametrize("tag", [__version__, "0.3.0-patched", "0.1.7", "latest"])
 def test_other_image_tag_is_used(tag):
     assert f'image: "localhost/pinfold:{tag}"' in template(CHART, {"image": {"tag": tag}}).stdout
+
+
+@pytest.mark.parametrize("enforcement", [{"backend": "cri"}, {"containersOnly": True}])
+@pytest.mark.parametrize("prefix", ["", "pools.a."])
+def test_error_for_the_cri_backend_names_the_replacement(enforcement, prefix):
+    values = {"config": {"enforcement": enforcement}}
+    error = template(CHART, {"pools": {"a": values}} if prefix else values).stderr
+    assert f": {prefix}config.enforcement: " in error
+    assert "set backend to cgroup" in error
+
+
+def test_containers_only_false_is_accepted():
+    assert template(CHART, {"config": {"enforcement": {"containersOnly": False}}}).returncode == 0

@@ -1,4 +1,7 @@
-"""The configurations that earlier releases accepted pass `config check`, and an agent pins pods with them."""
+"""The configurations that earlier releases accepted pass `config check`, and an agent pins pods with them.
+
+A setting that is no longer supported gets an error that names its replacement.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,8 @@ import yaml
 from click.testing import CliRunner
 
 from pinfold.commands.declarations.config import check
+from pinfold.config.load import ConfigError, load
+from pinfold.config.schema import Config
 from pinfold.model.cpuset import CPUSet
 from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.release.earlier import COMMITS
@@ -66,3 +71,22 @@ def test_agent_pins_a_pod_and_reports_no_problem(tmp_path, text):
         agent.until_pod("db")
         assert len(CPUSet.parse(agent.cpus()["db"])) == 2
         assert agent.until(lambda status: status["ready"])["problems"] == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "key"),
+    [
+        (["backend: cri"], "backend"),
+        (["containersOnly: true"], "containersOnly"),
+        (["containersOnly: true", "backend: cri"], "containersOnly"),
+    ],
+)
+def test_error_for_the_cri_backend_names_the_replacement(tmp_path, settings, key):
+    (path := tmp_path / "config.yaml").write_text("\n  ".join(["enforcement:", *settings]))
+    with pytest.raises(ConfigError, match=r"set enforcement\.backend to cgroup") as raised:
+        load(path)
+    assert str(raised.value).startswith(f"{path}:2: enforcement.{key}: ")
+
+
+def test_containers_only_false_is_the_default_configuration():
+    assert Config.model_validate({"enforcement": {"containersOnly": False}}).enforcement == Config().enforcement

@@ -73,7 +73,6 @@ def gated_node(
     gate: bool = True,
     period: float = 60.0,
     port: int = 0,
-    backend: str = "cgroup",
     required: bool = False,
 ) -> Iterator[Node]:
     """Run a test node.
@@ -89,7 +88,7 @@ def gated_node(
         node = Node(runtime, f"/{parent}", Agent(directory))
         with served(node.answer) as server:
             enforcement: dict[str, Any] = {
-                "backend": backend,
+                "backend": "cgroup",
                 "runtimeEndpoint": runtime.socket,
                 "parent": f"{parent}/pinfold",
                 "kubeletCgroupRoot": f"/{parent}",

@@ -154,7 +154,6 @@ class TestOtherSettings:
         ("enforcement", "first_cpu"),
         [
             pytest.param({"nri": {"required": True}}, "1", id="required"),
-            pytest.param({"backend": "cri"}, "1", id="cri"),
             pytest.param({"sandboxedHandlers": [""]}, "1", id="sandbox"),
             pytest.param({"restartUnpinned": True}, "300m", id="restartUnpinned"),
         ],

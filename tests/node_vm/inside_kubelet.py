@@ -530,7 +530,7 @@ if __name__ == "__main__":
     )
     from tests.node_vm.inside_rewrites import rewrites
     from tests.node_vm.inside_slices import slices
-    from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
+    from tests.node_vm.inside_twin import twin_kubelet, twin_pinfold
     from tests.node_vm.inside_ways_out import ways_out
 
     run_steps(
@@ -551,7 +551,6 @@ if __name__ == "__main__":
             programs_with_killed_agent,
             slices,
             ways_out,
-            twin_cri,
             twin_pinfold,
         ],
     )

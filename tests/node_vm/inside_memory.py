@@ -151,7 +151,7 @@ def node_with_api_server(housekeeping: str = "1h") -> Iterator[APIServer]:
     run("systemctl", "daemon-reload")
     edit_kubelet_config({"contentType": "application/json"})
     set_hugepages(HUGE_MIB, HUGE_MIB)
-    reset_node_for_pinfold("cgroup")
+    reset_node_for_pinfold()
     Path("/var/lib/pinfold").mkdir(mode=0o700)  # the next reset removes it
     yield server
     delete_pods(server, *server.pods)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.node_vm import device_hook
-from tests.node_vm.guest import JOB, exhaustive, properties, sh, status, until
+from tests.node_vm.guest import JOB, properties, sh, status, until
 from tests.node_vm.inside_kubelet import (
     FILES,
     MANIFESTS,
@@ -166,14 +166,14 @@ def install_hook() -> None:
     run("systemctl", "restart", "containerd")
 
 
-def reset_node_for_pinfold(backend: str) -> None:
+def reset_node_for_pinfold() -> None:
     reset_node({"cpuManagerPolicy": "none", "memoryManagerPolicy": "None", "topologyManagerPolicy": "none"})
     shutil.rmtree("/var/lib/pinfold")
     PERIOD.with_name("kubelet.yaml").unlink(
         missing_ok=True
     )  # from `migrate`; its feature gates turn off pod-level allocations
     # a long period, so that no periodic repair hides a missed resize
-    PERIOD.write_text(f"enforcement: {{periodSeconds: 600, backend: {backend}, runtimeEndpoint: {RUNTIME}}}")
+    PERIOD.write_text(f"enforcement: {{periodSeconds: 600, backend: cgroup, runtimeEndpoint: {RUNTIME}}}")
 
 
 def start_agent() -> None:
@@ -260,22 +260,8 @@ def twin_kubelet() -> Any:
     return run_pod_events(has_pinfold=False) | {"shape": run_shape()} | run_agent_events(has_pinfold=False)
 
 
-@exhaustive("vm:kubelet")
-def twin_cri() -> Any:
-    reset_node_for_pinfold("cri")
-    start_agent()
-    start_pod("burstable")
-    wait_for_cpus("burstable/burst", "0-7")
-    # systemd resets what is written during the agent's first call for the new slice, and the agent cannot restore that
-    unit = cgroup_of("burstable").name
-    until(lambda: properties(unit, "AllowedCPUs")["AllowedCPUs"] == "0-7", "the CPUs of the slice", interval=0.5)
-    change_mode("reload", {})  # returns after that pass of the loop
-    tune()
-    return run_pod_events()
-
-
 def twin_pinfold() -> Any:
-    reset_node_for_pinfold("cgroup")
+    reset_node_for_pinfold()
     start_pod("burstable")
     tune()
     seen = {"before the agent": snapshot()}

@@ -321,13 +321,6 @@ def test_generated_pod_in_pod_scope_keeps_its_cpu_time_and_memory(everything: Se
     assert 1000 * (count_cpus(pinfold["shape/sandbox"]) - count_cpus(pinfold["shape/main"])) == remainder_millis(SHAPE)
 
 
-@pytest.mark.exhaustive("vm:kubelet")
-@pytest.mark.parametrize("event", ["agent start", "pinning", "daemon-reload", "resize"])
-def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event: str) -> None:
-    kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_cri"))
-    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything, event)]) == []
-
-
 @pytest.mark.parametrize("event", AGENT_STEPS)
 def test_agent_changes_only_cpusets_and_quotas(everything: Seen, event: str) -> None:
     seen = step(everything, "twin_pinfold")

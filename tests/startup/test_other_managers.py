@@ -9,7 +9,7 @@ import pytest
 from pinfold.startup.other_managers import find_conflicting_programs
 
 NONE = "enforcement: {backend: none}"
-CRI = "enforcement: {backend: cri}"
+CGROUP = "enforcement: {backend: cgroup}"
 MAIN = "root/etc/pinfold/config.yaml"
 
 
@@ -19,13 +19,13 @@ MAIN = "root/etc/pinfold/config.yaml"
         ("", {}, True),
         ("", {MAIN: NONE}, False),
         ("", {MAIN: "enforcement: ["}, True),
-        ("", {MAIN: CRI, "root/etc/pinfold/config.d/a.yaml": NONE}, False),
+        ("", {MAIN: CGROUP, "root/etc/pinfold/config.d/a.yaml": NONE}, False),
         ("", {MAIN: NONE, "root/etc/pinfold/config.d/a.yaml": "http: {}"}, False),
         ("--config /srv/a.yaml", {"root/srv/a.yaml": NONE}, False),
         ("--config=a.yaml", {"cwd/a.yaml": NONE}, False),
-        ("--config a.yaml", {MAIN: NONE, "cwd/a.yaml": CRI}, True),
+        ("--config a.yaml", {MAIN: NONE, "cwd/a.yaml": CGROUP}, True),
         ("--set enforcement.backend=cgroup", {MAIN: NONE}, True),
-        ("--set=enforcement.backend=none", {MAIN: CRI}, False),
+        ("--set=enforcement.backend=none", {MAIN: CGROUP}, False),
         ("--directory ./try", {}, False),
     ],
 )

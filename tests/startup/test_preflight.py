@@ -94,7 +94,6 @@ def test_config_check_accepts_valid_configuration_without_creating_files(place: 
             {"backend": "cgroup", "parent": "/pinfold"},
             "enforcement.parent: '/pinfold' is not a relative",
         ),
-        ("enforcement", {"backend": "cri"}, "enforcement.backend cri requires"),
         ("sources", {"apiserver": {"kubeconfig": "{dir}/absent"}}, "{dir}/absent"),
         ("reports", {"kubernetes": {}}, "KUBERNETES_SERVICE_HOST"),
         ("http", {"port": 9557, "certificate": "{dir}/absent", "key": "{dir}/absent"}, "{dir}/absent"),
@@ -227,7 +226,12 @@ def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnresponsiveMan
         pytest.skip("a process cannot be given a /run of its own here: needs root")
     cgroups = directory / "cgroups"
     cgroups.mkdir()
-    (cgroups / "cgroup.controllers").write_text("cpuset cpu memory\n")  # all that is read of it without kubepods
+    (cgroups / "pinfold").mkdir()
+    for group in (cgroups, cgroups / "pinfold"):  # all that is read of it without kubepods
+        for name in ("cgroup.controllers", "cgroup.subtree_control"):
+            (group / name).write_text("cpuset cpu memory\n")
+    for name in ("cpuset.cpus", "cpuset.mems"):
+        (cgroups / "pinfold" / name).touch()
     manager = ScriptedManager(directory, mute=True)
     with manager.listening():
         yield UnresponsiveManager(
@@ -236,7 +240,7 @@ def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnresponsiveMan
             {
                 "sources": {"kubelet": {"url": "http://127.0.0.1:9"}},
                 "enforcement": {
-                    "backend": "cri",
+                    "backend": "cgroup",
                     "cgroupRoot": str(cgroups),
                     "runtimeEndpoint": str(directory / "nobody.sock"),
                 },
@@ -284,10 +288,10 @@ def test_config_check_probes_backend_without_side_effects(place: AgentDirectory,
     assert place.there() == set()
 
 
-def cri_backend_config(place: AgentDirectory) -> Config:
+def config_with_runtime(place: AgentDirectory) -> Config:
     place.values["sources"] = {"kubelet": {"url": "http://127.0.0.1:9"}}
     place.values["enforcement"] = {
-        "backend": "cri",
+        "backend": "cgroup",
         "cgroupRoot": str(cgroup_v1(place.directory / "cgroups")),
         "runtimeEndpoint": str(place.directory / "nobody.sock"),
     }
@@ -296,7 +300,7 @@ def cri_backend_config(place: AgentDirectory) -> Config:
 
 def test_runtime_client_is_closed_with_its_backend(place: AgentDirectory) -> None:
     with ExitStack() as stack:
-        kubelet = build_backend(cri_backend_config(place), stack).enforcement.kubelet
+        kubelet = build_backend(config_with_runtime(place), stack).enforcement.kubelet
         assert kubelet is not None
         kubelet.find()  # the runtime is away: what was known holds
     with pytest.raises(ValueError, match="closed channel"):

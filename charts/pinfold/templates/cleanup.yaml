@@ -44,7 +44,7 @@ subjects:
 {{- /* Only the settings that locate the cgroups, so that a release with an invalid policy can still be removed. */}}
 {{- $config := pick $pool.config "cpuCFSQuota" "sources" }}
 {{- with ($pool.config.devicePlugin).directory }}{{ $_ := set $config "devicePlugin" (dict "directory" .) }}{{ end }}
-{{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "containersOnly" "kubeletCgroupRoot" "runtimeEndpoint" "sandboxedHandlers") }}
+{{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "kubeletCgroupRoot" "runtimeEndpoint" "sandboxedHandlers") }}
 {{- with ($pool.config.node).kubeletRoot }}{{ $_ := set $config "node" (dict "kubeletRoot" .) }}{{ end }}
 {{- with ($pool.config.state).directory }}{{ $_ := set $config "state" (dict "directory" .) }}{{ end }}
 ---

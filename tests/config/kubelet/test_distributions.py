@@ -172,14 +172,6 @@ def test_kubelet_configz_endpoint_takes_precedence_over_config_files(host):
     assert (loaded.config.cpuCFSQuota, loaded.config.node.maxPods) == (True, 30)
 
 
-@pytest.mark.parametrize(("backend", "warnings"), [("cgroup", 0), ("cri", 1)])
-def test_quota_period_is_a_warning_only_with_the_backend_that_replaces_it(host, backend, warnings):
-    host.put("/var/lib/kubelet/config.yaml", layouts.document({"cpuCFSQuotaPeriod": "200ms"}))
-    host.config["enforcement"] |= {"backend": backend, "runtimeEndpoint": "/run/containerd/containerd.sock"}
-    found = [each for each in load_with_kubelet_defaults(host.file()).warnings if "cpuCFSQuotaPeriod: 200ms" in each]
-    assert [each.endswith("set enforcement.backend: cgroup") for each in found] == [True] * warnings
-
-
 def test_pinfold_settings_override_kubelet_settings(host):
     layouts.kubeadm(host)
     host.config |= {"cpuCFSQuota": True, "node": {**host.config["node"], "maxPods": 110}}

@@ -33,7 +33,6 @@ def run_check(directory, values):
         ("{cpuManagerPolicy: none, resize: {exclusive: true}}", "resize.exclusive has no effect"),
         ("{cpuManagerPolicy: none, node: {minSharedCPUs: 1}}", "node.minSharedCPUs has no effect"),
         ("enforcement: {nri: {}, unplaced: wait}", "unplaced has no effect without sources.apiserver"),
-        ("enforcement: {containersOnly: true}", "without enforcement.backend: cri"),
         ("queues: {objects: [/a], failOpen: false}", "queues has no effect without queues.enabled: true"),
         ("queues: {enabled: true, apiserver: true}", "queues.apiserver has no effect"),
         ("queues: {enabled: true, ledgerSeconds: 5}", "without queues.stateDirectory"),

@@ -76,12 +76,14 @@ class Node(Simulation):
         assert self.host.values() == self.original
 
     def start_container(self, name, seconds):
-        """Create a container as with backend `cri`, which needs no cgroup. Return the CPUs in its spec."""
-        options = GateOptions(socket=self.host.state / "nri.sock", wait_seconds=seconds, in_creation=True)
+        """Create and start a container, as with `nri.required`. Return the CPUs in its spec."""
+        options = GateOptions(socket=self.host.state / "nri.sock", wait_seconds=seconds, required=True)
         loop = loop_access(self.manager, self.enforcement, wait_for_host=self.outputs["host"].wait_until_applied)
+        gate = StartGate(options, loop, Counters())
         container = NRIContainer("1", "app", name, name, QOSClass.GUARANTEED, 0)
-        event = ContainerEvent(Event.CREATE_CONTAINER, name, container.qos, container)
-        return str(StartGate(options, loop, Counters()).handle_event(event).cpus)
+        spec = gate.handle_event(ContainerEvent(Event.CREATE_CONTAINER, name, container.qos, container))
+        gate.handle_event(ContainerEvent(Event.START_CONTAINER, name, container.qos, container))
+        return str(spec.cpus)
 
 
 def isolation_states(status):

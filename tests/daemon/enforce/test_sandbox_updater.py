@@ -40,10 +40,9 @@ def update(node, message):
     return updates[0].linux.resources.cpu if updates else nri.LinuxCPU()
 
 
-@pytest.mark.parametrize("in_creation", [False, True], ids=["backend cgroup", "backend cri"])
-def test_sandboxed_container_gets_its_cpus_and_memory_nodes_at_creation_and_update(tmp_path, in_creation):
+def test_sandboxed_container_gets_its_cpus_and_memory_nodes_at_creation_and_update(tmp_path):
     under = rules(managers(machine({0: "0-7"}), memory_policy="Static"))
-    with gated(tmp_path, under, in_creation=in_creation, **KATA) as node:
+    with gated(tmp_path, under, **KATA) as node:
         assert node.runtime.events & 1 << (Event.UPDATE_CONTAINER - 1)
         for cpu in (create(node, sandboxed("db")), update(node, sandboxed("db"))):
             assert (cpu.cpus, cpu.mems, cpu.quota.value) == ("1", "0", -1)

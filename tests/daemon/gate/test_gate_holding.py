@@ -70,13 +70,12 @@ def test_unplaced_container_starts_in_shared_pool_by_default(tmp_path):
         )
 
 
-@pytest.mark.parametrize("in_creation", [False, True])
 @pytest.mark.parametrize(
     ("default", "annotation", "code"),
     [("share", "wait", 2), ("wait", "share", 0), ("wait", "Share", 2), ("share", "", 0)],
 )
-def test_pod_annotation_overrides_unplaced_policy_setting(tmp_path, default, annotation, code, in_creation):
-    with gated(tmp_path, unplaced=default, in_creation=in_creation) as node:
+def test_pod_annotation_overrides_unplaced_policy_setting(tmp_path, default, annotation, code):
+    with gated(tmp_path, unplaced=default) as node:
         node.list_pod(LARGE)
         node.list_pod(replace(LARGE, annotations={ANNOTATION: annotation}))
         assert create_container(node).code == code

@@ -79,13 +79,6 @@ def test_gate_reconnects_after_agent_or_runtime_restart(node: Node) -> None:
     assert node.start("db", 1, attempt=1) == "1"
 
 
-def test_cri_backend_creates_containers_on_allocated_cpus(runtime: Containerd, tmp_path: Path) -> None:
-    with gated_node(runtime, tmp_path, backend="cri") as node:
-        assert node.start("db", 1) == "1"
-        assert node.start("web") == "0"
-        assert node.start("db", 1, attempt=1) == "1"
-
-
 def test_resize_after_a_release_does_not_restore_the_cpuset_that_nri_has_set(
     runtime: Containerd, tmp_path: Path
 ) -> None:

@@ -122,14 +122,6 @@ def test_non_exclusive_container_avoids_exclusive_cpus_of_same_pod(node, name):
     wait_until(lambda: node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7")
 
 
-def test_cri_backend_creates_non_exclusive_container_in_shared_pool(tmp_path):
-    with gated(tmp_path, in_creation=True) as node:
-        node.list_pod(pod("mixed", cpu="2", proxy="200m"))
-        response = node.runtime.call("CreateContainer", request("mixed", 0.2, name="proxy"))
-        cpu = nri.CreateContainerResponse.FromString(response.payload).adjust.linux.resources.cpu
-        assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 0)
-
-
 def test_containers_start_without_waiting_after_release_command(node: Node) -> None:
     node.daemon.call("release", {"apply": True})
     node.runtime.call("StartContainer", request("db"))
@@ -266,15 +258,6 @@ def test_update_of_a_guaranteed_container_makes_the_agent_poll_even_if_it_has_no
         assert (node.followed, node.requests) == ([("small", False), ("small", True)], [])
 
 
-def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> None:
-    with gated(tmp_path, in_creation=True) as node:
-        node.block_loop()  # it may be calling the runtime, which waits for the gate
-        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 9, 10, 11))
-        created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
-        assert created.adjust.linux.resources.cpu.cpus == "1"
-        assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})
-
-
 def test_missing_nri_connection_is_reported_and_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     assert node.gate.problem is None
     node.runtime.close()
@@ -301,12 +284,14 @@ def test_container_start_waits_if_cpu_or_memory_pinning_is_possible(
 
 
 def test_release_dry_run_does_not_affect_container_creation(tmp_path: Path, monkeypatch) -> None:
-    with gated(tmp_path, in_creation=True) as node:
+    with gated(tmp_path, required=True, wait=0.01) as node:  # the loop is in the dry run while the gate waits
         node.create_cgroup("db")
-        read, payloads = node.kernel.read, []
+        read, payloads, creating = node.kernel.read, [], threading.Lock()
 
         def create_container_then_read(path):
-            payloads.append(node.runtime.call("CreateContainer", request("db")).payload)
+            if not creating.locked():  # the gate reads the pod's cgroup too
+                with creating:
+                    payloads.append(node.runtime.call("CreateContainer", request("db")).payload)
             return read(path)
 
         monkeypatch.setattr(node.kernel, "read", create_container_then_read)

@@ -145,7 +145,7 @@ def test_polling_returns_to_its_period_if_the_resize_is_never_listed(monkeypatch
 def test_neither_an_unchanged_resize_nor_an_unlisted_pod_is_polled_again(listed) -> None:
     with sources_of(listed) as sources:
         sources.deliver(listed)
-        sources.merged.follow_resize("uid-db", False)  # with the backend `cri`, the agent's own updates do this
+        sources.merged.follow_resize("uid-db", False)  # the agent's own updates of a spec do this
         sources.deliver(pod("other", cpu="1"))
         sources.merged.follow_resize("uid-gone", True)
         assert sources.poll_once() == NO_PERIODIC_POLL

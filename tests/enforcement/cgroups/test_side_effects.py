@@ -6,18 +6,15 @@ import errno
 import os
 import shutil
 from contextlib import suppress
-from typing import Any
 
 import pytest
 
 from pinfold.enforcement.cgroups.preserve import preserve_oom_groups
 from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
 from pinfold.enforcement.cgroups.units import UnitWriter
-from pinfold.enforcement.runtime.cri import RuntimeWriter
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.model.cpuset import CPUSet
 from tests.enforcement.cgroups.scripted_units import NARROW, QOS, Subtree
-from tests.enforcement.runtime.storing_runtime import StoringRuntime
 
 POD = QOS / "kubepods-burstable-podu_1.slice"
 SCOPE = POD / f"cri-containerd-{'a' * 64}.scope"
@@ -144,24 +141,6 @@ def test_cfs_period_is_kept_if_it_can_express_the_quota(node, period, quota, exp
     node.kernel.write(node.kernel.root / SCOPE / "cpu.max", f"{period} {period}")
     node.writer.write(SCOPE, Settings(quota_us=quota))
     assert (node.says(SCOPE, "cpu.max"), node.writer.observe(SCOPE).quota_us) == (expected, quota)
-
-
-@pytest.mark.parametrize(("stored", "is_updated"), [("", False), ("2-3", False), ("2", True)])
-def test_cri_backend_updates_an_exclusive_container_only_if_the_runtime_stores_other_cpus(node, stored, is_updated):
-    runtime: Any = StoringRuntime(a=stored)
-    if is_updated:
-        node.hierarchy.write(SCOPE, PINNED)  # as the runtime would
-    RuntimeWriter(node.hierarchy, runtime, node.writer).write_exclusive(node.writer, SCOPE, PINNED)
-    assert (node.says(SCOPE), bool(runtime.updates), node.asked) == ("2-3", is_updated, [])
-
-
-def test_cri_backend_reads_a_slice_that_has_no_container_yet(node):
-    qos = QOS.with_name("kubepods-besteffort.slice")
-    empty = qos / "kubepods-besteffort-podu_2.slice"
-    for group in (qos, empty):
-        node.kernel.mkdir(node.kernel.root / group)
-    runtime: Any = StoringRuntime()
-    assert RuntimeWriter(node.hierarchy, runtime, node.writer).observe(empty).effective == ALL_CPUS
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -20,8 +20,5 @@ class StoringRuntime:
         self.asked.append(container_id[0])
         return StoredSpec(cpuset=Cpuset(self.cpus[container_id]))
 
-    def update(self, container_id, resources):
-        self.updates.append((container_id[0], resources.cpuset_cpus))
-
     def update_spec(self, container_id, settings):
         self.updates.append((container_id[0], str(settings.cpus)))

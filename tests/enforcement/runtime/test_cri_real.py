@@ -1,9 +1,8 @@
-"""Tests of backend `cri` against a real containerd: listing containers, writing cpusets, and verifying its responses."""
+"""Tests against a real containerd: listing containers, pinning them, and updating their specs."""
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -13,21 +12,19 @@ import pytest
 
 from pinfold.config.schema import Config
 from pinfold.daemon.release_cleanup import CgroupAccess, widen_stored_cpusets
-from pinfold.enforcement.cgroups.enforcer import Enforcer
-from pinfold.enforcement.cgroups.errors import CgroupGoneError, CgroupPermissionError, RuntimeCallError
-from pinfold.enforcement.cgroups.files import KernelCgroupFiles
-from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from pinfold.enforcement.cgroups.errors import CgroupGoneError, RuntimeCallError
+from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.kubepods import KubeletCgroups
 from pinfold.enforcement.processes import read_cpu_affinity
 from pinfold.enforcement.rules.intents import CgroupOptions
 from pinfold.enforcement.rules.write_plan import pins
-from pinfold.enforcement.runtime.cri import CRIClient, RuntimeWriter
+from pinfold.enforcement.runtime.cri import CRIClient
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import CPUState, Epoch, Grants, State
 from pinfold.startup.backends import build_backend
-from tests.enforcement.cgroups.cgroup_parent import ROOT, need_cpus, real_parent
+from tests.enforcement.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.enforcement.runtime.containerd import Containerd, Message, private_containerd
 
 pytestmark = pytest.mark.real
@@ -49,19 +46,10 @@ class Node:
         self.parent = parent
         self.client = CRIClient(runtime.socket)
         self.cgroups = KubeletCgroups(hierarchy, f"/{parent}", self.client.list_containers)
-        self.writer = RuntimeWriter(hierarchy, self.client)
         self.held = contextlib.ExitStack()
-        self.enforcer = self.backend()
-
-    def backend(self, **enforcement: object) -> Enforcer:
-        section = {
-            "backend": "cri",
-            "runtimeEndpoint": self.runtime.socket,
-            "kubeletCgroupRoot": f"/{self.parent}",
-            **enforcement,
-        }
+        section = {"runtimeEndpoint": runtime.socket, "kubeletCgroupRoot": f"/{parent}", "parent": f"{parent}/pinfold"}
         config = Config.model_validate({"sources": {"kubelet": {}}, "enforcement": section})
-        return build_backend(config, self.held).open().enforcer
+        self.enforcer = build_backend(config, self.held).enforcement.enforcer
 
     def pod(self, uid: str, qos: str = "") -> tuple[str, Message]:
         return self.runtime.pod(uid, f"/{self.parent}/kubepods{qos}/pod{uid}")
@@ -141,45 +129,13 @@ def test_new_container_never_starts_on_cpus_exclusive_to_another_container(node:
     assert [node.affinities(each) for each in late] == [{"0-1"}] * 3
 
 
-def test_containers_only_option_leaves_pod_and_qos_cgroups_unchanged(node: Node) -> None:
-    node.enforcer = node.backend(containersOnly=True)
-    pinned = node.runtime.container(node.pod("db"), "main")
-    web = node.pod("web", "/burstable")
-    early = node.runtime.container(web, "main")
-    node.pin("0", db="1")
-    assert (node.affinities(pinned), node.affinities(early)) == ({"1"}, {"0"})
-    late = node.runtime.container(web, "late")
-    everything = node.hierarchy.read_effective_cpuset(PurePosixPath())[0]
-    assert node.affinities(late) == {str(everything)}  # until the next pass
-    node.pin("0", db="1")
-    assert node.affinities(late) == {"0"}
-
-
-class ReadOnlyFiles(KernelCgroupFiles):
-    """Cgroup files as seen in a container whose /sys/fs/cgroup is mounted read-only."""
-
-    def write(self, path: str, text: str) -> None:
-        raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
-
-
-def test_unwritable_pod_cgroup_is_reported_with_a_hint(node: Node) -> None:
-    made = node.runtime.container(node.pod("db"), "main")
-    writer = RuntimeWriter(detect_hierarchy(ROOT, ReadOnlyFiles(), controllers=ALL), node.client)
-    group = node.group(made)
-    writer.write(group, Settings(cpus=CPUSet.parse("1")))
-    assert node.affinities(made) == {"1"}
-    with pytest.raises(CgroupPermissionError, match="containers start on all CPUs") as refused:
-        writer.write(group.parent, Settings(cpus=CPUSet.parse("1")))
-    assert "enforcement.containersOnly" in refused.value.hint
-
-
 def test_quota_update_leaves_the_cpuset_unchanged(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
-    node.writer.write(node.group(made), Settings(quota_us=50_000))
+    node.client.update_spec(made, Settings(quota_us=50_000))
     seen = node.hierarchy.observe(node.group(made))
     assert (str(seen.cpus), seen.quota_us) == ("1", 50_000)
-    node.writer.write(node.group(made), Settings(quota_us=-1))
+    node.client.update_spec(made, Settings(quota_us=-1))
     assert node.hierarchy.observe(node.group(made)).quota_us == -1
 
 
@@ -187,26 +143,17 @@ def test_rejected_update_leaves_the_cpuset_unchanged(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
     with pytest.raises(RuntimeCallError, match="UNKNOWN"):
-        node.writer.write(node.group(made), Settings(cpus=CPUSet.parse("500")))
+        node.client.update_spec(made, Settings(cpus=CPUSet.parse("500")))
     assert node.affinities(made) == {"1"}
 
 
-def test_empty_cpuset_is_never_sent_to_the_runtime(node: Node) -> None:
+def test_updating_a_removed_container_raises_cgroup_gone_error(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
-    with pytest.raises(ValueError, match="empty cpuset"):
-        node.writer.write(node.group(made), Settings(cpus=CPUSet()))
-
-
-def test_updating_an_exited_container_raises_cgroup_gone_error(node: Node) -> None:
-    made = node.runtime.container(node.pod("db"), "main")
-    group = node.group(made)
     node.runtime.call("StopContainer", {1: made})
-    with pytest.raises(CgroupGoneError):
-        node.writer.write(group, Settings(cpus=CPUSet.parse("1")))
     assert not node.containers()
     node.runtime.call("RemoveContainer", {1: made})
     with pytest.raises(CgroupGoneError, match="no such container"):
-        node.writer.write(group, Settings(cpus=CPUSet.parse("1")))
+        node.client.update_spec(made, Settings(cpus=CPUSet.parse("1")))
 
 
 def test_a_restarted_container_is_pinned_again(node: Node) -> None:
@@ -233,11 +180,11 @@ def test_external_change_is_detected_as_drift_and_reverted(node: Node) -> None:
 def test_runtime_crash_preserves_cpusets_and_the_client_reconnects(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
-    group = node.group(made)
+    assert node.containers()
     node.runtime.kill()
     assert set(node.containers()) == {ContainerCgroup("db", "main", made)}  # from its last response
     with pytest.raises(RuntimeCallError, match="UNAVAILABLE"):
-        node.writer.write(group, Settings(cpus=CPUSet.parse("0")))
+        node.client.update_spec(made, Settings(cpus=CPUSet.parse("0")))
     assert node.affinities(made) == {"1"}
     node.runtime.start()
     end = time.monotonic() + 30
@@ -260,5 +207,5 @@ def test_cpu_quota_removal_persists_after_switching_back_to_kubelet(node: Node) 
     state = State(Epoch(0, "0" * 16), grants=Grants(CPUState(CPUSet.parse("0"), {"db": {"main": own}})))
     config = Config.model_validate({"enforcement": {"kubeletCgroupRoot": f"/{node.parent}"}})
     assert widen_stored_cpusets(config, state, node.client, CgroupAccess(), for_static_kubelet=True) == []
-    node.writer.write(db, Settings(cpus=own))
+    node.client.update_spec(made["db"], Settings(cpus=own))
     assert [node.hierarchy.observe(group).quota_us for group in (db, web)] == [NO_LIMIT, 100_000]

@@ -188,9 +188,14 @@ def test_container_list_from_nri_fits(tmp_path, size):
     annotations = {f"{each:05}": "a" * size for each in range(1 if size else 20_000)}
     one = messages.SynchronizeRequest(containers=[messages.Container(id="c", annotations=annotations)])
     listed = one.SerializeToString() * (nri.MAX_MESSAGE // one.ByteSize() - 1)
+    cgroups = cgroup_v1(tmp_path / "cgroups")
+    for group in (cgroups / "cpuset", cgroups / "cpuset/pinfold"):  # the agent prepares its parent cgroup
+        group.mkdir(exist_ok=True)
+        for name in ("cpus", "effective_cpus", "mems", "effective_mems"):
+            (group / f"cpuset.{name}").write_text("0-31\n" if name.endswith("cpus") else "0\n")
     enforcement = {
-        "backend": "cri",
-        "cgroupRoot": str(cgroup_v1(tmp_path / "cgroups")),
+        "backend": "cgroup",
+        "cgroupRoot": str(cgroups),
         "runtimeEndpoint": str(tmp_path / "cri.sock"),
         "nri": {"socket": str(tmp_path / "nri.sock")},
     }

@@ -58,6 +58,15 @@ def remove(host: FakeHost, **options: bool) -> Removal:
     return removal
 
 
+def test_configuration_with_the_cri_backend_still_locates_the_cgroups(tmp_path: Path) -> None:
+    enforcement = "{backend: cri, containersOnly: true, kubeletCgroupRoot: /pods, runtimeEndpoint: /run/a.sock}"
+    (path := tmp_path / "config.yaml").write_text(f"enforcement: {enforcement}\nsources: {{kubelet: {{}}}}")
+    config, _ = read_config(path, {})
+    section = config.enforcement
+    assert (section.backend, section.kubeletCgroupRoot, section.runtimeEndpoint) == ("cgroup", "/pods", "/run/a.sock")
+    assert config.sources.has_kubelet_source
+
+
 @pytest.mark.parametrize("prefix", ["/opt/pinfold", "/srv/pinfold"])
 def test_purge_leaves_only_the_files_of_others(tmp_path: Path, prefix: str) -> None:
     expected = host_with(tmp_path / "without", OTHERS).files().keys()

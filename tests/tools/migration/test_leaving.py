@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from pinfold.enforcement.runtime.cri import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
+from pinfold.enforcement.runtime.cri import CRIClient, RuntimeCpusetSyncer
 from pinfold.model.cgroup_names import Driver
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
@@ -180,18 +180,15 @@ def test_rollback_updates_no_container_whose_numa_nodes_the_kubelet_would_keep(n
     assert (node.spec("db/app").cpuset_mems, node.cpuset("db/app")[1]) == ("", "1")
 
 
-@pytest.mark.parametrize(
-    ("call", "backend"),
-    [("list", "cgroup"), ("status", "cgroup"), ("update", "cgroup"), ("list", "cri"), ("update", "cri")],
-)
+@pytest.mark.parametrize("call", ["list", "status", "update"])
 @pytest.mark.long
-def test_runtime_that_hangs_does_not_fail_the_release(node, monkeypatch, call, backend):
+def test_runtime_that_hangs_does_not_fail_the_release(node, monkeypatch, call):
     monkeypatch.setattr("pinfold.daemon.release_cleanup._CALL_SECONDS", 0.5)
     for number in range(1, 5):
         node.add(pod(f"db{number}", cpu="1"), app=(str(number), "0"))
     node.daemon_reload()
     node.runtime.hanging.add(call)
-    result = node.release(backend=backend)
+    result = node.release()
     assert (result["failed"], node.cpuset("db4/app"), node.quota("db4/app")) == ({}, EVERYTHING, "100000")
     assert named_pods(result)[0] == ", ".join(f"test/pod-db{number}" for number in range(1, 5))
     assert node.runtime.calls.count("hang") <= 3
@@ -207,17 +204,14 @@ def test_rejected_update_names_only_its_pod(node):
     assert (result["failed"], named_pods(result)) == ({}, ["test/pod-bad"])
 
 
-@pytest.mark.parametrize("writer", ["cgroup v1", "cgroup v2", "cri"])
+@pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.long
-def test_agent_without_nri_replaces_the_stored_numa_node_that_a_container_has_outgrown(tmp_path, writer):
-    with left_node(tmp_path, Driver.SYSTEMD if writer == "cri" else Driver.CGROUPFS) as node:
+def test_agent_without_nri_replaces_the_stored_numa_node_that_a_container_has_outgrown(tmp_path, version):
+    with left_node(tmp_path, Driver.CGROUPFS) as node:
         node.add(pod("old"), in_spec=True, app=("1-2", "0"))
         group, grown = node.groups["old/app"], Settings(CPUSet.parse("1-2"), 0b11)
         with closing(CRIClient(node.runtime.socket)) as client:
-            if writer == "cri":
-                RuntimeWriter(node.hierarchy, client, node.writer).write_exclusive(node.writer, group, grown)
-            else:
-                node.hierarchy.write(group, grown)
-                RuntimeCpusetSyncer(client, int(writer[-1])).update_stale_cpusets({group: grown})
+            node.hierarchy.write(group, grown)
+            RuntimeCpusetSyncer(client, version).update_stale_cpusets({group: grown})
         node.resize("old/app")
         assert node.cpuset("old/app") == ("1-2", "0-1")

@@ -44,14 +44,14 @@ class RuntimeContainers:
     added_cpus: AddedCPUs = field(default_factory=dict)
     """See `pinfold.enforcement.rules.added_cpus`."""
 
-    def after_listing(self, containers: Sequence[NRIContainer], state: State, *, sees_starts: bool) -> Self:
+    def after_listing(self, containers: Sequence[NRIContainer], state: State) -> Self:
         """Take over the list with which a connection begins."""
         instances = {}
         starting = set()
         confirmed = {}  # a cgroup also has other CPUs than its spec if its container started unpinned
         for container in containers:
             instances[container.id] = to_container_cgroup(container)
-            if container.is_created and sees_starts:
+            if container.is_created:
                 starting.add(container.id)
             if added := self.added_cpus.get(container.pod_uid, {}).get(container.name):
                 confirmed[container.pod_uid, container.name] = added & container.cpus

@@ -11,9 +11,7 @@ The creation and the start each have that time. When it is over, a warning names
 * If no allocation is saved, it starts in the shared pool, unless its pod waits when it is unplaced (`PinfoldStartsMissed`).
 * If the write to its cgroup fails or hangs, it starts unpinned (`PinfoldStartsMissed`).
 
-With the backend `cri`, a container does not wait for its neighbors, and one without an allocation is not confined to the
-shared pool. A container that restarts for a resize counts as started unpinned if the pod's status does not show the new
-size in time.
+A container that restarts for a resize counts as started unpinned if the pod's status does not show the new size in time.
 """
 
 from __future__ import annotations
@@ -154,7 +152,7 @@ class StartWaits:
             if writer is not None and not cpus <= writer.read_pod_cpus(container.pod_uid):
                 self._wait_for_neighbors(container, deadlines)
 
-    def wait_for_host(self, container: NRIContainer, deadlines: Deadlines) -> None:
+    def _wait_for_host(self, container: NRIContainer, deadlines: Deadlines) -> None:
         """Give host isolation half of the remaining time to leave the exclusive CPUs of the container's pod."""
         cpus = self._loop.get_snapshot().state.grants.cpu.held_by(container.pod_uid)
         self._loop.wait_for_host(cpus, (deadlines.loop - time.monotonic()) / 2)
@@ -177,7 +175,7 @@ class StartWaits:
             self._ask_loop(request, deadlines, request.handled.done)
             start = write(has_asked_loop=True)
         if start.outcome is StartOutcome.PINNED:
-            self.wait_for_host(container, deadlines)
+            self._wait_for_host(container, deadlines)
         if not start.why_unpinned and (not self._has_room(container) or self._must_be_counted(container)):
             self._counters.add("pinfold_starts_before_neighbors_total")
             why = self._loop.describe_save_delay() or _BUSY_LOOP
@@ -185,7 +183,7 @@ class StartWaits:
             log_event(_log, logging.WARNING, "a container starts before its neighbors have moved", **facts)
         return start
 
-    def judge(self, snapshot: Snapshot, container: NRIContainer) -> Start:
+    def _judge(self, snapshot: Snapshot, container: NRIContainer) -> Start:
         """Return how a container starts with the settings of this snapshot, and what has kept it from its allocation."""
         is_before_resize = awaits_resize(snapshot, container)
         if _is_decided(snapshot, container) and not is_before_resize:
@@ -215,7 +213,7 @@ class StartWaits:
     ) -> Start:
         """Write the container's cgroup from the latest snapshot, and make the loop check its pod afterward."""
         snapshot = self._loop.get_snapshot()
-        start = self.judge(snapshot, container)
+        start = self._judge(snapshot, container)
         writer = self._loop.writer
         if snapshot.mode is Mode.RELEASED or writer is None:
             return start

@@ -35,7 +35,7 @@ class Located(NamedTuple):
         for key, path in self.seen.paths.items():
             if isinstance(key, PodCgroup):
                 groups[key.pod] = path
-            elif isinstance(key, ContainerCgroup) and key.pod not in groups:  # a pin, or `enforcement.containersOnly`
+            elif isinstance(key, ContainerCgroup) and key.pod not in groups:  # a pin has no pod cgroup
                 groups[key.pod] = path if is_host_workload(key.pod) else path.parents[key.inner]
         return groups
 

@@ -7,9 +7,8 @@ The kernel takes pages from the node on which a thread happens to run. So the wh
 confined counts against every NUMA node. The containers on a node that cannot hold that get all nodes too, and count likewise.
 A pod that was deleted by force and has given up its allocation is not confined, and counts until it has stopped.
 
-If a pod-level allocation is too small, all containers of the pod get all nodes. With `enforcement.nri` and the `cgroup`
-backend, the neighbors of an unconfined pod get all nodes before it starts. Otherwise they stay confined until its status says
-that it runs.
+If a pod-level allocation is too small, all containers of the pod get all nodes. With `enforcement.nri`, the neighbors of an
+unconfined pod get all nodes before it starts. Otherwise they stay confined until its status says that it runs.
 
 A container without a limit counts with the pod's limit, and a Kubernetes pod counts from its start.
 """

@@ -19,3 +19,10 @@
     {{- fail (printf "%s is null, which removes all of its defaults. Delete the line, or write `{}` after it. In an upgrade, use --reset-then-reuse-values instead of --reuse-values" $path) }}
   {{- end }}
 {{- end }}
+{{- $configs := dict "config" .Values.config }}
+{{- range $name, $pool := .Values.pools }}{{ $_ := set $configs (printf "pools.%s.config" $name) ($pool).config }}{{ end }}
+{{- range $path, $config := $configs }}
+  {{- if or (eq (toString (($config).enforcement).backend) "cri") (($config).enforcement).containersOnly }}
+    {{- fail (printf "%s.enforcement: the backend cri and containersOnly are no longer supported; set backend to cgroup, and containersOnly to false or remove it" $path) }}
+  {{- end }}
+{{- end }}

@@ -15,7 +15,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import add
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import PodRecord, State
-from pinfold.occupancy.formats.node_resource_topology import PodFingerprintCache, fingerprint
+from pinfold.occupancy.formats.node_resource_topology import PodFingerprintCache
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes, encode_occupancy
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.podresources.encoding import AnswersEncoder
@@ -230,7 +230,7 @@ def test_incremental_reports_match_full_rebuild(some_steps: list[Step]) -> None:
         received = {uid: each for uid, each in (received | changes["pods"]).items() if uid not in changes["gone"]}
         assert received == json.loads(text)["pods"]
         names = [(each.namespace, each.name) for each in report.pods.values()]
-        assert fingerprints.compute(names) == fingerprint(names)
+        assert fingerprints.compute(names) == PodFingerprintCache().compute(names)
 
 
 def test_incremental_events_match_full_rebuild(some_steps: list[Step]) -> None:

@@ -14,11 +14,11 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.occupancy import BoundPod
 from pinfold.occupancy.formats.node_resource_topology import (
     ManyNUMANodesError,
+    PodFingerprintCache,
     SparseNUMAIdsError,
     check_numa_ids,
     check_schedulers,
     encode_node_resource_topology,
-    fingerprint,
     xxh64,
 )
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes, encode_occupancy, encode_placement
@@ -31,6 +31,10 @@ from tests.harness.resize_histories import histories
 from tests.occupancy.formats.occupancy_reports import labelled_pod, report_of, small_node
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import Node, capacity, sizes
+
+
+def fingerprint(pods) -> str:
+    return PodFingerprintCache().compute(pods)
 
 
 def test_report_has_documented_format() -> None:

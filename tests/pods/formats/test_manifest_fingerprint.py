@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.pods.formats.manifests import fingerprint
+from pinfold.pods.formats.fingerprints import hash_manifest
+from pinfold.pods.formats.manifests import _without_status_and_sizes
 from pinfold.support.parsing.documents import read_yaml
 
 WEB = """
@@ -20,6 +21,10 @@ spec:
       requests: {cpu: 1, memory: 1Gi}
       limits: {example.com/device: 1}
 """
+
+
+def fingerprint(manifest) -> str:
+    return hash_manifest(_without_status_and_sizes(manifest))
 
 
 def fingerprint_of(text: str) -> str:

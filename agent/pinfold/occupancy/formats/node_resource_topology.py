@@ -262,15 +262,6 @@ _P1, _P2, _P3, _P4, _P5 = (
 )
 
 
-def fingerprint(pods: Iterable[tuple[str, str]]) -> str:
-    """Return the pod fingerprint of these (namespace, name) pairs. Their order does not matter.
-
-    Each pod's name is hashed with the hash of its namespace as the seed. The sorted hashes are then hashed together.
-    Source: k8stopologyawareschedwg/podfingerprint.
-    """
-    return PodFingerprintCache().compute(pods)
-
-
 class PodFingerprintCache:
     """A pod fingerprint cache that hashes only the pods added since the previous call."""
 
@@ -279,7 +270,11 @@ class PodFingerprintCache:
         self._last: tuple[list[tuple[str, str]], str] | None = None
 
     def compute(self, pods: Iterable[tuple[str, str]]) -> str:
-        """Return the fingerprint of these (namespace, name) pairs."""
+        """Return the fingerprint of these (namespace, name) pairs. Their order does not matter.
+
+        Each pod's name is hashed with the hash of its namespace as the seed. The sorted hashes are then hashed together.
+        Source: k8stopologyawareschedwg/podfingerprint.
+        """
         names = list(pods)
         if self._last is None or self._last[0] != names:
             hashes = self._hashes.update(

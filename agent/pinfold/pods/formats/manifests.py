@@ -314,16 +314,8 @@ def _iter_resource_requirements(spec: Value) -> Iterator[tuple[str, Mapping[str,
             yield f"{path}.resources", resources
 
 
-def fingerprint(manifest: Mapping[str, Value]) -> str:
-    """Return the SHA-256 of a pod manifest, excluding its status and its resizable cpu and memory amounts.
-
-    Two manifests of a pod with the same fingerprint differ at most by a resize.
-    Key order, comments and formatting do not affect the result.
-    """
-    return hash_manifest(_without_status_and_sizes(manifest))
-
-
 def _without_status_and_sizes(manifest: Mapping[str, Value]) -> Mapping[str, Value]:
+    """Return what the fingerprint covers. Two manifests of a pod with the same result differ at most by a resize."""
     kept = {key: value for key, value in manifest.items() if key != "status"}
     if isinstance(spec := kept.get("spec"), Mapping):
         kept["spec"] = _spec_without_cpu_and_memory(spec)

@@ -100,13 +100,8 @@ def verdict_line(name: str, found: CheckpointView) -> str:
     return f"{name}: {found.verdict}{version}{': ' if rest else ''}{rest}"
 
 
-def render(name: str, found: CheckpointView) -> str:
-    """Render a state file as text: its verification result, followed by its content."""
-    return "\n".join(render_lines(name, found))
-
-
 def render_lines(name: str, found: CheckpointView) -> list[str]:
-    """Return the lines of `render`. A name in one of them may contain a newline."""
+    """Return a state file's verification result, followed by its content. A name in a line may contain a newline."""
     lines = [verdict_line(name, found)]
     if found.state is not None:
         lines += [f"  {line}" for line in _RENDERERS[found.manager](found.state)]

@@ -373,11 +373,3 @@ def job_named(jobs: Iterable[Job], name: str) -> Job | None:
             of_manifest.append(job)
     found = of_workload or of_pod or of_manifest
     return found[0] if len(found) == 1 else None
-
-
-def by_queue(jobs: Iterable[Job]) -> Mapping[str, list[Job]]:
-    """Group jobs by queue, preserving their order."""
-    found: dict[str, list[Job]] = {}
-    for job in jobs:
-        found.setdefault(job.queue, []).append(job)
-    return found

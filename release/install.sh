@@ -107,7 +107,7 @@ if [ ! -f /etc/systemd/system/pinfold.service ] && [ ! -e /etc/pinfold/config.ya
     (umask 022 && mkdir -p /etc/pinfold && printf '%s\n' "$config" > /etc/pinfold/config.yaml)
 fi
 mkdir -p /etc/systemd/system
-for unit in pinfold.service pinfold-device-plugin.service; do
+for unit in pinfold.service pinfold-boot.service pinfold-device-plugin.service; do
     sed "s#/opt/pinfold/#$prefix/#g" "$units/$unit" > "/etc/systemd/system/$unit.new"
     mv "/etc/systemd/system/$unit.new" "/etc/systemd/system/$unit"
 done

@@ -176,7 +176,7 @@ def test_state_is_kept_until_host_isolation_is_undone(cleanup, state, tmp_path):
     assert "the cleanup is incomplete, and the state is kept" in output
     (tmp_path / "hidden").rename(mask)
     assert cleanup(*words)[0] == 0
-    assert (host.values(), (state / "host_isolation").exists()) == (before, False)
+    assert (host.values(), host.record.exists()) == (before, False)
 
 
 @pytest.mark.parametrize("topology", [{}, {TOPOLOGY: make_object("n1", manager="exporter")}], ids=["no CRD", "foreign"])

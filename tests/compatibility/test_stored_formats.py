@@ -84,7 +84,7 @@ def test_host_isolation_file_has_every_original_affinity():
     def saved(original, written):
         return SavedAffinity(cpus(original), frozenset({cpus(written)}))
 
-    assert HostRecordFile(STORED / "agent", BOOT_ID).load() == OriginalHostAffinities(
+    assert HostRecordFile(STORED, STORED / "agent", BOOT_ID).load() == OriginalHostAffinities(
         saved={
             (IsolationTarget.SERVICES, "system.slice"): saved("", "0-1,4-7"),
             (IsolationTarget.SERVICES, "user.slice"): saved("1-4", "1,4"),

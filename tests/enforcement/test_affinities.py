@@ -46,11 +46,22 @@ def confined(host):
         pytest.param(["0 1 2 3 4 5 6 7"], [], id="a thread for each CPU"),
         pytest.param(["0-7", *"01234567"], [], id="a worker for each CPU"),
         pytest.param(["0-7", *"014567"], [], id="workers that started under host isolation"),
+        pytest.param([*["0-7"] * 6, *"013"], [], id="nginx, which started with three CPUs"),
+        pytest.param([*["0-7"] * 7, *"67"], ["6", "7"], id="two bound processes among many"),
+        pytest.param(["0-7", *"05"], ["0", "5"], id="two processes that are bound on purpose"),
     ],
 )
 def test_a_process_is_confined_if_its_threads_together_have_fewer_cpus_than_its_cgroup(host, processes, expected):
     host.run(FEED, *processes)
     assert confined(host) == [f"feed.service (process affinity {cpus})" for cpus in expected]
+
+
+def test_a_worker_that_was_seen_before_the_others_keeps_no_exclusive_cpu(host):
+    isolator, (*_, first, fifth) = host.isolator(), host.run(FEED, *["0-7"] * 8, "5")
+    isolator.apply(goal("7"))
+    host.set_affinity(first, [0])
+    isolator.apply(goal("5,7"))
+    assert str(CPUSet.of(host.get_affinity(fifth))) == "0-4,6"
 
 
 def test_an_affinity_with_another_cause_is_not_counted_again(host):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import time
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatch
@@ -125,8 +124,6 @@ class Node:
             case "StopUnit" if body[0] in self.active:
                 self.active.remove(body[0])
                 self.hierarchy.remove(ROOT / body[0])
-            case "RevertUnitFiles":
-                shutil.rmtree(self.saved / f"{body[0][0]}.d", ignore_errors=True)
         return "", ()
 
     def property(self, path, name):

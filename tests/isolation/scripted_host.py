@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 
+from pinfold.checkpoints.file_names import CPU_CONFLICTS
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.isolation.affinity_keeper import AffinityKeeper
 from pinfold.isolation.host_record import HostRecordFile
@@ -48,6 +49,7 @@ class ScriptedHost(HostFiles):
 
     def __init__(self, root: Path) -> None:
         self.root, self.cgroups, self.state = root, root / "sys/fs/cgroup", root / "state"
+        self.record = HostRecordFile(root, self.state, "").path
         self.fail: dict[str, int] = {"irq/30/smp_affinity_list": errno.EPERM}
         self.strike: Strike = nothing
         self.writes: list[str] = []
@@ -105,6 +107,14 @@ class ScriptedHost(HostFiles):
         self.put(f"{group}/cpuset.cpus.effective", str(effective))
         for child in group.glob("*/cpuset.cpus"):
             self._update_effective_cpus(child.parent, child.read_text())
+
+    def reboot(self) -> None:
+        """Leave system.slice and user.slice, without processes or cpusets."""
+        for path in (self.cgroups / "system.slice", self.cgroups / "user.slice", self.root / "run"):
+            shutil.rmtree(path, ignore_errors=True)
+        self.put("proc/sys/kernel/random/boot_id", "second")
+        self.cgroup("system.slice")
+        self.cgroup("user.slice")
 
     def use_old_kernel(self) -> None:
         """Behave as Linux 6.1, which replaces the affinity of every thread whose effective cpuset changes."""
@@ -197,7 +207,8 @@ class ScriptedHost(HostFiles):
         settings, units = HostSettings(self.root, self.cgroups, self), UnitReader(self.root, **unit_reader)
         processes = AffinityReader(self.root, self.cgroups, self, self.get_affinity)
         keeper = AffinityKeeper(processes, self.set_affinity)
-        return Isolator(settings, HostRecordFile(self.state, boot, disk), units, lambda: self.now, processes, keeper)
+        record = HostRecordFile(self.root, self.state, boot, disk)
+        return Isolator(settings, record, self.state / CPU_CONFLICTS, units, lambda: self.now, processes, keeper)
 
 
 class ScriptedIrqbalance:

@@ -11,7 +11,7 @@ import pytest
 from pinfold.isolation.rules.cpus import DesiredIsolation
 from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
-from tests.isolation.scripted_host import ScriptedHost, goal
+from tests.isolation.scripted_host import Killed, ScriptedHost, goal, kill_at_write
 
 SERVICES = IsolationTarget.SERVICES
 FEED = "system.slice/feed.service"
@@ -148,3 +148,78 @@ def test_a_stopped_service_keeps_the_cpus_without_which_its_command_would_fail(h
     host.isolator().apply(goal("2-7", SERVICES))
     assert CPUSet.parse(host.values()["system.slice"]) == CPUSet.parse("0-1") | CPUSet.parse(kept)
     assert host.isolator(searches_commands=False).read_confinements(goal("").workloads)[0] == ()
+
+
+@pytest.fixture
+def new_host(tmp_path):
+    """A host whose kernel remembers the requests of threads."""
+    host = ScriptedHost(tmp_path / "new")
+    host.cgroup("user.slice")
+    return host
+
+
+@pytest.mark.sampled(every=4)
+@pytest.mark.parametrize("seed", range(12))
+def test_a_thread_that_requests_the_cpus_that_it_finds_always_has_all_remaining_ones(new_host, seed):
+    chance, isolator, finders = random.Random(seed), new_host.isolator(), []
+    for number in range(8):
+        exclusive = CPUSet(chance.getrandbits(7) << 1 if chance.random() < 0.8 else 0)
+        if chance.random() < 0.5:
+            isolator = new_host.isolator()
+        isolator.apply(goal(str(exclusive), SERVICES) if exclusive else DesiredIsolation())
+        remaining = str(CPUSet.parse("0-7") - exclusive)
+        assert [affinity(new_host, pid) for pid in finders] == [remaining] * number
+        finders += new_host.run(f"system.slice/finder{number}.service", remaining)
+
+
+def test_a_thread_is_released_after_an_agent_was_killed_between_the_write_and_the_release(new_host, monkeypatch):
+    new_host.isolator().apply(goal("2-4", SERVICES))
+    (pid,) = new_host.run(FEED, "0-1,5-7")
+    monkeypatch.setattr(new_host, "set_affinity", kill_at_write(0))
+    with pytest.raises(Killed):
+        new_host.isolator().apply(DesiredIsolation())
+    monkeypatch.undo()
+    assert (new_host.values()[FEED], affinity(new_host, pid)) == ("0-7", "0-1,5-7")
+    new_host.isolator().apply(DesiredIsolation())
+    assert affinity(new_host, pid) == "0-7"
+
+
+@pytest.mark.parametrize(
+    ("bound", "restarts"),
+    [
+        pytest.param("0-3", True, id="to all that remains, and more"),
+        pytest.param("0-1", False, id="to all that remains"),
+        pytest.param("0", True, id="to a part of what remains"),
+        pytest.param("5", True, id="to an exclusive CPU"),
+    ],
+)
+def test_a_bound_thread_is_not_released(new_host, bound, restarts):
+    isolator, (pid,) = new_host.isolator(), new_host.run(FEED, f"0-7 {bound}")
+    isolator.apply(goal("2-7", SERVICES))
+    (new_host.isolator() if restarts else isolator).apply(DesiredIsolation())
+    assert (affinity(new_host, pid), affinity(new_host, pid + 1)) == ("0-7", bound)
+
+
+def test_a_thread_that_binds_itself_to_a_numa_node_under_isolation_gets_that_node(new_host):
+    isolator = new_host.isolator()
+    isolator.apply(goal("2-7", SERVICES))
+    (pid,) = new_host.run(FEED, "0-3")
+    isolator.apply(DesiredIsolation())
+    assert affinity(new_host, pid) == "0-3"
+
+
+def test_a_thread_is_released_although_its_cpuset_has_shrunk_since_its_request(new_host):
+    new_host.isolator().apply(goal("2", SERVICES))
+    (pid,) = new_host.run(FEED, "0-1,3-7")
+    for desired in (goal("2-4", SERVICES), goal("2-6", SERVICES), DesiredIsolation()):
+        new_host.isolator().apply(desired)
+    assert affinity(new_host, pid) == "0-7"
+
+
+@pytest.mark.parametrize("line", ["CPUAffinity=0-5", "ExecStart=taskset -c 0-5 feed"])
+def test_a_released_thread_stays_within_the_setting_of_its_unit(new_host, line):
+    new_host.unit("feed.service", line)
+    new_host.isolator().apply(goal("2-7", SERVICES))
+    (pid,) = new_host.run(FEED, "0-1")
+    new_host.isolator().apply(DesiredIsolation())
+    assert affinity(new_host, pid) == "0-5"

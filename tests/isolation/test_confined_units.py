@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.isolation.host_record import NAME
+from pinfold.checkpoints.file_names import CPU_CONFLICTS
 from pinfold.isolation.rules.cpus import DesiredIsolation
 from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
@@ -148,7 +148,7 @@ def test_conflict_lets_only_the_confined_unit_onto_an_exclusive_cpu(host):
     assert sorted(failures(result)) == [f"cgroup {AFF}", f"cgroup {allowed}"]
     assert confined(host) == [f"{AFF} CPUAffinity=2", f"{allowed} cpuset.cpus=3"]  # not the values of pinfold
     host.isolator().apply(DesiredIsolation())
-    assert (host.values(), (host.state / NAME).exists()) == (before, False)
+    assert (host.values(), host.record.exists()) == (before, False)
 
 
 @pytest.mark.parametrize(("own", "expected"), [("3", "3"), ("3-4", "4")])
@@ -216,13 +216,15 @@ def test_no_cgroup_leaves_its_cpuset_or_gets_an_exclusive_cpu_that_it_does_not_n
     for name in names:
         host.cgroup(name, str(CPUSet.of(chance.sample(range(8), chance.choice((0, 0, 1, 2, 6))))))
     before = host.values()
+    last = {name: CPUSet.parse(before[name]) for name in names}
     for _ in range(6):
         exclusive = CPUSet(chance.getrandbits(7) << 1)
         isolator.apply(goal(str(exclusive), SERVICES))
         for name, text in zip(names, cpus(host, *names), strict=True):
             own, now = CPUSet.parse(before[name]), CPUSet.parse(text)
             assert now <= own
-            assert name.count("/") < 2 or now == (own - exclusive or own)
+            last[name] = own - exclusive or last[name]
+            assert name.count("/") < 2 or now == last[name]
     isolator.apply(DesiredIsolation())
     assert host.values() == before
 
@@ -289,3 +291,66 @@ def test_pod_without_systemds_socket_does_not_restrict_its_units(host):
     _, result = ask_and_isolate(host.isolator(sees_files=False))
     assert "cannot check CPUAffinity=" in failures(result)["services"]
     assert cpus(host, "init.scope") == ["0-7"]
+
+
+@pytest.mark.parametrize("scope", ["system.slice/docker-1.scope", "team.slice"])
+def test_a_unit_does_not_return_to_an_earlier_pin_when_it_loses_its_last_cpu(host, scope):
+    host.cgroup(scope, "2-4")
+    isolator = host.isolator()
+    isolator.apply(goal("2-3", SERVICES))
+    for current in (isolator, isolator, None):  # the last agent is a new one
+        (current or host.isolator()).apply(goal("2-4", SERVICES))
+        assert cpus(host, scope, CRON) == ["4", "0-1,5-7"]
+        host.cgroup(scope, "2-4")  # as in a daemon-reload
+    (found,), _ = host.isolator().read_confinements(goal("").workloads)
+    assert str(found.shared_cpus) == "4"
+    host.isolator().apply(DesiredIsolation())
+    assert list(host.state.iterdir()) == []
+
+
+@pytest.mark.parametrize("text", ["", "{", "[]", '{"schema": 1, "units": [{"cpus": 3}]}', '{"schema": 2}'])
+def test_an_unusable_file_of_conflicts_does_not_prevent_isolation(host, text):
+    (host.state / CPU_CONFLICTS).write_text(text)
+    assert (failures(isolate(host, "2")), cpus(host, CRON)) == ({}, ["0-1,3-7"])
+
+
+def test_an_unwritable_state_directory_does_not_prevent_isolation(host):
+    host.unit("aff.service", "CPUAffinity=2")
+    host.state.rmdir()
+    (warning,) = isolate(host, "2").parts[SERVICES].warnings
+    assert (CPU_CONFLICTS in str(warning), cpus(host, CRON)) == (True, ["0-1,3-7"])
+    host.isolator().apply(DesiredIsolation())
+    assert cpus(host, CRON) == ["0-7"]
+
+
+def test_the_record_of_release_0_10_is_used_and_leaves_the_state_directory(host):
+    isolate(host, "2")
+    host.record.rename(host.state / "host_isolation")
+    isolate(host, "3")
+    assert (cpus(host, CRON), list(host.state.iterdir())) == (["0-2,4-7"], [])
+    host.isolator().apply(DesiredIsolation())
+    assert (cpus(host, CRON), host.record.exists()) == (["0-7"], False)
+
+
+@pytest.mark.parametrize(
+    ("directory", "state", "is_conflict"),
+    [
+        ("run/systemd/transient", "failed", False),
+        pytest.param("run/systemd/transient", "inactive", True, id="it waits for a timer"),
+        pytest.param("etc/systemd/system", "failed", True, id="it must be able to start again"),
+    ],
+)
+def test_a_failed_transient_unit_is_no_conflict(host, directory, state, is_conflict):
+    host.unit("aff.service", "CPUAffinity=2", directory=directory)
+    with ScriptedManager(host.root, act=lambda member, body: ("v", (("s", state),))).listening():
+        result = isolate(host, "2")
+    assert (bool(failures(result)), cpus(host, "system.slice") == ["0-7"]) == (is_conflict, is_conflict)
+
+
+def test_a_transient_unit_that_is_reset_after_the_scan_is_no_conflict(host):
+    host.unit("aff.service", "CPUAffinity=2", directory="run/systemd/transient")
+    isolator = host.isolator()
+    with ScriptedManager(host.root, act=lambda member, body: ("v", (("s", "inactive"),))).listening():
+        isolator.apply(goal("2", SERVICES))
+        (host.root / "run/systemd/transient/aff.service").unlink()
+        assert failures(isolator.apply(goal("2", SERVICES), units_changed=False)) == {}

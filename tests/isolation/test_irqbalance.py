@@ -8,7 +8,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from pinfold.isolation.host_record import NAME
 from pinfold.isolation.irqbalance import IrqbalanceBusyError
 from pinfold.isolation.rules.cpus import DesiredIsolation
 from pinfold.model.cpuset import CPUSet
@@ -29,9 +28,7 @@ def update(isolator, desired):
 
 
 def wait_until_forgotten(host, isolator):
-    wait_until(
-        lambda: isolator.update_irqbalance_bans(RELEASED) is None and not (host.state / NAME).exists(), "the end"
-    )
+    wait_until(lambda: isolator.update_irqbalance_bans(RELEASED) is None and not host.record.exists(), "the end")
 
 
 @pytest.mark.parametrize(("own", "expected"), [("", ["2-3", "4", ""]), ("7", ["2-3,7", "4,7", "7"])])
@@ -93,7 +90,7 @@ def test_ban_is_sent_again_after_irqbalance_restarts(host, second_pid):
             update(isolator, goal("2"))
             assert balancer.next_round() == expected
     assert isolator.update_irqbalance_bans(goal("2")) is None
-    assert not (host.state / NAME).exists()
+    assert not host.record.exists()
 
 
 def test_hung_irqbalance_is_asked_once_and_does_not_delay_another(host):
@@ -130,7 +127,7 @@ def test_saved_list_expires_if_irqbalance_reports_further_cpus(host):
         balancer.next_round()
         balancer.banned = CPUSet.parse("5")  # as with a CPU that is too hot
         update(isolator, RELEASED)
-        assert (host.state / NAME).exists()
+        assert host.record.exists()
         host.now += 31
         wait_until_forgotten(host, isolator)
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.isolation.host_record import NAME, DamagedHostRecordError
+from pinfold.isolation.host_record import DamagedHostRecordError
 from pinfold.isolation.rules.cpus import DesiredIsolation
 from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import HOST_MOUNTS
@@ -84,7 +84,7 @@ def test_original_host_settings_survive_a_crash_at_any_write(host, restarted):
             host.isolator().apply(goal("1"))
             assert [host.values()[name] for name in ("system.slice", "user.slice", "25")] == ["0,2-7", "2-4", "2"]
         assert failures(host.isolator().apply(DesiredIsolation())) == {}
-        assert (host.values(), (host.state / NAME).exists()) == (before, False), point
+        assert (host.values(), host.record.exists()) == (before, False), point
     assert point > 60
 
 
@@ -183,7 +183,7 @@ def test_removed_cgroups_and_irqs_are_dropped_from_isolation_record(host):
     shutil.rmtree(host.cgroups / "user.slice")
     shutil.rmtree(host.root / "proc/irq/25")
     assert failures(host.isolator().apply(DesiredIsolation())) == {}
-    assert not (host.state / NAME).exists()
+    assert not host.record.exists()
 
 
 def test_isolation_fails_without_cpuset_controller_but_restore_succeeds(host):
@@ -191,7 +191,7 @@ def test_isolation_fails_without_cpuset_controller_but_restore_succeeds(host):
     for name in ("system.slice", "user.slice"):
         (host.cgroups / name / "cpuset.cpus").unlink()
     assert failures(host.isolator().apply(DesiredIsolation())) == {}
-    assert not (host.state / NAME).exists()
+    assert not host.record.exists()
     assert "not enabled" in failures(host.isolator().apply(goal("2")))["cgroup system.slice"]
 
 
@@ -244,13 +244,13 @@ def test_isolation_record_from_previous_boot_is_discarded(host):
     host.isolator().apply(goal("2"))
     host.put("proc/sys/kernel/random/boot_id", "second")
     assert host.isolator().apply(DesiredIsolation()).written == []
-    assert not (host.state / NAME).exists()
+    assert not host.record.exists()
 
 
 def test_deleted_isolation_record_is_recreated(host):
     before, isolator = host.values(), host.isolator()
     isolator.apply(goal("2"))
-    (host.state / NAME).unlink()
+    host.record.unlink()
     isolator.apply(goal("2"))
     host.isolator().apply(DesiredIsolation())
     assert host.values() == before
@@ -259,17 +259,18 @@ def test_deleted_isolation_record_is_recreated(host):
 @pytest.mark.parametrize("damage", [lambda text: text[:40], lambda text: text.replace("user.slice", "../x")])
 def test_host_stays_isolated_when_isolation_record_is_damaged(host, damage):
     host.isolator().apply(goal("2"))
-    (host.state / NAME).write_text(damage((host.state / NAME).read_text()))
+    host.record.write_text(damage(host.record.read_text()))
     result = host.isolator().apply(DesiredIsolation())
     assert isinstance(result.record_error, DamagedHostRecordError)
     assert host.values()["system.slice"] == "0-1,3-7"
 
 
 def test_isolation_record_from_newer_version_is_not_overwritten(host):
-    text = json.dumps({"schema": 2, "bootId": "first"})
-    (host.state / NAME).write_text(text)
-    assert "has schema 2" in failures(host.isolator().apply(goal("2")))["record"]
-    assert ((host.state / NAME).read_text(), host.writes) == (text, [])
+    text = json.dumps({"schema": 3, "bootId": "first"})
+    host.put(str(host.record), text)
+    text += "\n"
+    assert "has schema 3" in failures(host.isolator().apply(goal("2")))["record"]
+    assert (host.record.read_text(), host.writes) == (text, [])
 
 
 def test_only_irqs_and_workqueues_are_isolated_on_cgroup_v1(host):

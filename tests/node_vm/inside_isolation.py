@@ -16,12 +16,12 @@ from typing import Any
 from tests.node_vm import inside_default_isolation
 from tests.node_vm.guest import CGROUP, find_cgroups, install_unit, properties, run_steps, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
+from tests.node_vm.inside_default_isolation import RECORD
 from tests.node_vm.inside_services import pinfold
 
 CONFIG = 'cpuManagerPolicy: static\nreservedSystemCPUs: "0-1"\n'
 KEY = Path("/etc/pinfold/config.d/isolation.yaml")
 OFF = "enforcement: {hostIsolation: false}\n"
-RECORD = Path("/var/lib/pinfold/host_isolation")
 WORKQUEUES = Path("/sys/devices/virtual/workqueue/cpumask")
 BUSY = ("sh", "-c", "while :; do :; done")
 MEASURE_SECONDS = 5.0
@@ -347,8 +347,9 @@ def isolate_until(writes: int) -> int:
 
     if (pid := os.fork()) == 0:
         try:
-            file = HostRecordFile(RECORD.parent, Path("/proc/sys/kernel/random/boot_id").read_text().strip())
-            isolator = Isolator(HostSettings(Path("/"), CGROUP, Files()), file)
+            state, boot = Path("/var/lib/pinfold"), Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+            file = HostRecordFile(Path("/"), state, boot)
+            isolator = Isolator(HostSettings(Path("/"), CGROUP, Files()), file, state / "cpu_conflicts")
             nodes, pods = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}, workload_cgroups(PurePosixPath("pinfold"))
             for exclusive in ("2-3", "3-5"):
                 isolator.apply(DesiredIsolation(frozenset(IsolationTarget), CPUSet.parse(exclusive), nodes, pods))

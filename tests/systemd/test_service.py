@@ -52,7 +52,8 @@ OPEN = {
     "RestrictAddressFamilies_AF_NETLINK": "the C library",
     "Delegate": "controllers on cgroup v2",
     "UMask": "cgroups are for monitoring to read",
-    "DeviceAllow": "what PrivateDevices=yes leaves: null, zero, random and the like",
+    "PrivateDevices": "the agent must start on a full disk",
+    "DeviceAllow": "what DevicePolicy=closed leaves: null, zero, random and the like",
     "RootDirectoryOrRootImage": "the agent is a Python of the host's",
 }
 
@@ -158,7 +159,11 @@ def test_kernel_enforces_the_sandbox(everything: Seen) -> None:
     assert seen["status"]["CapEff"] == seen["status"]["CapBnd"] == dac_override_and_sys_nice
     assert (seen["status"]["NoNewPrivs"], seen["status"]["Seccomp"]) == ("1", "2")
     writable = {path for path, mode in seen["mounts"].items() if mode == "rw" and path.startswith(("/etc", "/var"))}
-    assert writable == {"/var/lib/pinfold", "/var/tmp"}  # the second is its own (PrivateTmp)
+    assert writable == {
+        "/etc/systemd/system.control",
+        "/var/lib/pinfold",
+        "/var/tmp",
+    }  # the second is its own (PrivateTmp)
     assert seen["mounts"]["/"] == seen["mounts"]["/etc/pinfold"] == "ro"
     assert seen["mounts"]["/sys/fs/cgroup/cpuset"] == "rw"
 

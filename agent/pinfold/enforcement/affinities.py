@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from pinfold.enforcement.cgroups.files import CgroupFiles, KernelCgroupFiles, parse_cpuset_cached
-from pinfold.enforcement.rules.own_affinity import CgroupProcesses, find_own_affinities
+from pinfold.enforcement.rules.own_affinity import CgroupProcesses, find_own_affinities, is_worker_pool
 from pinfold.enforcement.rules.requested_affinity import CgroupAffinities
 from pinfold.model.cpuset import CPUListError, CPUSet, union
 from pinfold.policies.host_units.conflicts import parent_cgroup
@@ -103,7 +103,10 @@ class AffinityReader:
             cgroup
         )  # a process that has just moved into a pod has the pod's CPUs
         affinities = {pid: affinities[pid] for pid in stayed if not self._is_kernel_thread(pid)}
-        return CgroupProcesses(affinities, find_own_affinities(affinities, allowed, manager, explained))
+        found = CgroupProcesses(affinities, find_own_affinities(affinities, allowed, manager, explained))
+        if is_worker_pool(found, manager & allowed or allowed, self.read_allowed_cpus("")):
+            return CgroupProcesses(affinities, {}, is_worker_pool=True)
+        return found
 
     def _read_ids(self, thread: int) -> Set[int]:
         try:

@@ -13,7 +13,8 @@ and the thread that runs the passes is in daemon/enforce/host_isolation.py.
 | which kernel files are read and written | settings.py |
 | how the CPU settings of the host's units are read | unit_settings.py; daemon/pins/confined_units.py reports conflicts |
 | what irqbalance is told | irqbalance.py |
-| the file with the original values | host_record.py |
+| the files with the original values and the conflicts | host_record.py, conflicts_file.py |
+| the pass before the services start in a boot | tools/installation/boot.py |
 
 To give one service exclusive CPUs is the job of `pinfold pin`, in pins/.
 """

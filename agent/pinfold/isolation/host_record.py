@@ -1,4 +1,7 @@
-"""The file that stores the host's original CPU settings, so that host isolation can be undone."""
+"""The file that stores the host's original CPU settings, so that host isolation can be undone.
+
+It is valid only until the reboot, so it is in /run, where a full disk cannot prevent isolation.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +11,22 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from pinfold.checkpoints import file_names
-from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file, sync_directory
+from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file
 from pinfold.errors import AgentError
 from pinfold.isolation.rules.cpus import Key, OriginalHostAffinities, SavedAffinity
 from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
 
-NAME = file_names.HOST_ISOLATION
-_SCHEMA = 1
+_SCHEMA = 2  # schema 1 lacks `wider`
 _MAX_BYTES = 64 << 20
 
 
 class HostRecordError(AgentError):
     """The file that stores the host's original CPU settings cannot be read or saved."""
 
-    hint = "check the state directory's permissions and free space; until this is fixed, no further host settings are restricted"
+    hint = (
+        "check the permissions and the free space of /run/pinfold; until then, no further host settings are restricted"
+    )
 
 
 class DamagedHostRecordError(HostRecordError):
@@ -32,46 +36,56 @@ class DamagedHostRecordError(HostRecordError):
 
 
 class HostRecordFile:
-    """The file that stores the host's original CPU settings. It exists only while there are settings to restore."""
+    """The file that stores the host's original CPU settings. It exists only while there are settings to restore.
 
-    def __init__(self, directory: Path, boot_id: str, files: FileOps | None = None) -> None:
-        self.path = directory / NAME
+    root: the directory that contains run/.
+    state_directory: is part of the file's name, so that an agent that is started by hand does not restore another's host.
+    """
+
+    def __init__(self, root: Path, state_directory: Path, boot_id: str, files: FileOps | None = None) -> None:
+        owner = str(state_directory.absolute()).replace("/", "-")
+        self.path = root / "run/pinfold" / f"{file_names.HOST_ISOLATION}{owner}"
+        self._former_path = state_directory / file_names.HOST_ISOLATION  # of release 0.10.0, until the next save
         self._boot_id = boot_id
         self._files = files or FileOps()
 
     def exists(self) -> bool:
-        return self._files.exists(self.path)
+        return self._files.exists(self.path) or self._files.exists(self._former_path)
 
     def load(self) -> OriginalHostAffinities:
         """Return the saved original settings. The result is empty if the file is missing or from another boot.
 
         Raises HostRecordError.
         """
+        path = self.path if self._files.exists(self.path) else self._former_path
         try:
-            found = json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES))
+            found = json.loads(read_first_bytes(self._files, path, _MAX_BYTES))
             is_current, schema = found["bootId"] == self._boot_id, found["schema"]
-            if not is_current or schema == _SCHEMA:
+            if not is_current or schema in (1, _SCHEMA):
                 return _decode_record(found) if is_current else OriginalHostAffinities()
         except FileNotFoundError:
             return OriginalHostAffinities()
         except OSError as error:
-            raise HostRecordError(f"{self.path}: {error.strerror}") from error
+            raise HostRecordError(f"{path}: {error.strerror}") from error
         except (AgentError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
-            raise DamagedHostRecordError(f"{self.path} is damaged, so the original values are lost") from error
+            raise DamagedHostRecordError(f"{path} is damaged, so the original values are lost") from error
         hint = "use the pinfold version that wrote this file, or reboot"
-        raise HostRecordError(f"{self.path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
+        raise HostRecordError(f"{path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
 
     def save(self, record: OriginalHostAffinities) -> None:
-        """Save the original settings durably.
+        """Save the original settings.
 
         Raises HostRecordError on failure, leaving either the old or the new content in the file.
         """
         try:
+            obsolete = [self._former_path]
             if record != OriginalHostAffinities():
-                replace_file(self._files, self.path, json.dumps(self._encode(record)).encode())
-            elif self.exists():
-                self._files.unlink(self.path)
-            sync_directory(self._files, self.path.parent)
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                replace_file(self._files, self.path, json.dumps(self._encode(record)).encode(), sync=False)
+            else:
+                obsolete.append(self.path)
+            for path in filter(self._files.exists, obsolete):
+                self._files.unlink(path)
         except OSError as error:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
 
@@ -83,6 +97,7 @@ class HostRecordFile:
                 "name": name,
                 "original": to_text(each.original),
                 "written": sorted(map(to_text, each.written)),
+                "wider": sorted(map(to_text, each.wider)),
             }
             for (part, name), each in record.saved.items()
         ]
@@ -94,7 +109,9 @@ def _decode_record(document: Any) -> OriginalHostAffinities:
     return OriginalHostAffinities(
         {
             _decode_key(each): SavedAffinity(
-                CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"]))
+                CPUSet.parse(each["original"]),
+                frozenset(map(CPUSet.parse, each["written"])),
+                frozenset(map(CPUSet.parse, each.get("wider", ()))),
             )
             for each in document["saved"]
         },

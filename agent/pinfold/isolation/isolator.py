@@ -11,8 +11,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from pathlib import PurePosixPath
+from dataclasses import astuple, dataclass, field, replace
+from pathlib import Path, PurePosixPath
 
 from pinfold.enforcement.affinities import AffinityReader
 from pinfold.enforcement.rules.own_affinity import (
@@ -23,6 +23,7 @@ from pinfold.enforcement.rules.own_affinity import (
 )
 from pinfold.errors import AgentError
 from pinfold.isolation.affinity_keeper import AffinityKeeper
+from pinfold.isolation.conflicts_file import ConflictsFileError, load_conflicts, save_conflicts
 from pinfold.isolation.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
 from pinfold.isolation.irqbalance import IrqbalanceBusyError, IrqbalanceClient
 from pinfold.isolation.rules.cpus import (
@@ -55,8 +56,10 @@ from pinfold.model.problems import as_agent_error
 from pinfold.model.text.plurals import format_cpus
 from pinfold.policies.host_units.conflicts import (
     CONFLICT_HINT,
+    PROCESS,
     Confinement,
     find_confinements,
+    follow_last_cpus,
     parent_cgroup,
 )
 
@@ -149,6 +152,7 @@ class Isolator:
         self,
         settings: HostSettings,
         record_file: HostRecordFile,
+        conflicts_file: Path,
         units: UnitReader | None = None,
         clock: Callable[[], float] = time.monotonic,
         processes: AffinityReader | None = None,
@@ -156,12 +160,19 @@ class Isolator:
     ) -> None:
         self.settings = settings
         self.file = record_file
+        self.conflicts_file = conflicts_file
         self.units = units or UnitReader(settings.root)
         self.irqbalance = IrqbalanceClient(settings.host_path("run") / "irqbalance", settings.root / "proc")
         self._clock = clock
         self._processes = processes or AffinityReader(settings.root, settings.cgroup_mount)
         self._keeper = keeper or AffinityKeeper(self._processes)
-        self._remembered: Sequence[RememberedAffinity] = ()
+        self._saved_conflicts = self._confinements = load_conflicts(conflicts_file)  # the latter as of the last pass
+        # After a boot, these processes have yet to start.
+        self._remembered: Sequence[RememberedAffinity] = [
+            RememberedAffinity(each.cgroup, 0, each.cpus, clock())
+            for each in self._saved_conflicts
+            if each.setting == PROCESS
+        ]
         self._watched: _ConfinementInputs | None = None  # as the last pass has read them
         self._record: OriginalHostAffinities | None = None  # the saved record; None until it is loaded
         self._damage: DamagedHostRecordError | None = None
@@ -205,7 +216,7 @@ class Isolator:
         written = []
         # The kernel resets affinities at each write, so their last reading must be as recent as possible.
         if changes_cpusets := any(write.setting.key[0] is _SERVICES for write in writes):
-            self._keep_affinities()
+            self._keep_affinities(record)
         for write in writes:
             try:
                 if unsaved is not None and not write.restores:
@@ -215,7 +226,12 @@ class Isolator:
             except AgentError as error:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
         if changes_cpusets:
-            parts[_SERVICES].warnings = self._keep_affinities(after_write=True)
+            parts[_SERVICES].warnings = self._keep_affinities(planned, after_write=True)
+        if layout is not None or _SERVICES not in desired.parts:
+            try:
+                self._save_conflicts(confinements, desired)
+            except ConflictsFileError as error:
+                parts.setdefault(_SERVICES, TargetIsolationResult()).warnings.append(error)
         if _SERVICES not in desired.parts:
             self._keeper.forget()
         # Forget the replaced values, which an administrator may set later. A start does not wait for that.
@@ -241,7 +257,8 @@ class Isolator:
             cpusets = {name: original_cpus(record, (_SERVICES, name), cpus) for name, cpus in cpusets.items()}
         units = self.units.read(cpusets, nodes, workloads, asks_systemd=asks_systemd)
         inputs = _ConfinementInputs(cpusets, cpusets, units.settings, union(nodes.values()))
-        return inputs.find_confinements(list_process_confinements(self._read_processes(inputs, before))), units
+        found = inputs.find_confinements(list_process_confinements(self._read_processes(inputs, before)))
+        return follow_last_cpus(found, self._confinements, inputs.online), units
 
     @property
     def remembered_affinities(self) -> Sequence[RememberedAffinity]:
@@ -266,6 +283,14 @@ class Isolator:
         return self._processes.read_cgroups(
             inputs.cgroups, lambda cgroup: list_explained_affinities(cgroup, originals, inputs.unit_settings)
         )
+
+    def _save_conflicts(self, confinements: Sequence[Confinement], desired: DesiredIsolation) -> None:
+        """Save the units that have only pinned CPUs, even if a pin still awaits its start. Raises ConflictsFileError."""
+        pinned = desired.exclusive | union(pin.cpus for pin in desired.pins)
+        conflicts = tuple(each for each in confinements if each.may_share and each.cpus <= pinned)
+        if list(map(astuple, conflicts)) != list(map(astuple, self._saved_conflicts)):
+            save_conflicts(self.conflicts_file, conflicts)
+            self._saved_conflicts = conflicts
 
     def _read_record_or_nothing(self) -> OriginalHostAffinities:
         try:
@@ -423,24 +448,35 @@ class Isolator:
             if units.error is not None:
                 return None
         cpusets = {each.key[1]: original_cpus(originals, each.key, each.cpus) for each in reading.settings}
+        is_first = self._watched is None  # an earlier agent may have been killed after a write
         self._watched = inputs = _ConfinementInputs(reading.cgroups, cpusets, units.settings, union(nodes.values()))
-        if not dry_run:  # a daemon-reload may have written a cpuset
-            result.warnings = self._keep_affinities()
+        if not dry_run and (is_first or self._resets_affinities()):  # a daemon-reload may have written a cpuset
+            result.warnings = self._keep_affinities(originals)
         found = self._read_processes(inputs, originals)
         self._remembered = tuple(remember_affinities(self._remembered if is_on else (), found, self._clock()))
         confinements = inputs.find_confinements(list_process_confinements(found, self._remembered))
-        return HostLayout(reading.cgroups, frozenset(cpusets), units.directories, confinements)
+        self._confinements = follow_last_cpus(confinements, self._confinements, desired.exclusive)
+        return HostLayout(reading.cgroups, frozenset(cpusets), units.directories, self._confinements)
 
-    def _keep_affinities(self, *, after_write: bool = False) -> list[AgentError]:
-        """Restore the affinities that a change of a cpuset has reset, and return the failures.
+    def _resets_affinities(self) -> bool:
+        """Since Linux 6.2, the kernel resets only the affinity that keeps the host's processes off the CPUs of `isolcpus=`."""
+        return bool(self.settings.read_boot_isolated_cpus()) or self.settings.resets_affinity()
 
-        Since Linux 6.2, the kernel resets only the affinity that keeps the host's processes off the CPUs of `isolcpus=`.
-        """
-        inputs, isolated = self._watched, self.settings.read_boot_isolated_cpus()
-        if inputs is None or not (isolated or self.settings.resets_affinity()):
+    def _keep_affinities(self, originals: OriginalHostAffinities, *, after_write: bool = False) -> list[AgentError]:
+        """Correct the affinities that a change of a cpuset has reset or left behind, and return the failures."""
+        if (inputs := self._watched) is None:
             return []
+        isolated = self.settings.read_boot_isolated_cpus()
         ordinary = inputs.online - isolated if isolated else CPUSet()
-        return [*self._keeper.follow(inputs.cgroups, inputs.unit_settings, ordinary, after_write=after_write)]
+        errors = self._keeper.follow(
+            inputs.cgroups,
+            inputs.unit_settings,
+            originals,
+            ordinary,
+            kernel_resets=self._resets_affinities(),
+            after_write=after_write,
+        )
+        return [*errors]
 
     def _write_setting(self, write: AffinityWrite, settings: dict[Key, AffinitySetting]) -> bool:
         """Write one CPU affinity, and update `settings` with the value read back.
@@ -562,7 +598,7 @@ def _record_cgroup_status(
             (result.exempt if shared else result.isolated).append(setting)
             conflicts = [each for each in conflicts if each.cgroup != name]
             continue
-        reachable[name] = shared & union(each.cpus for each in conflicts if each.concerns(name))
+        reachable[name] = shared & union(each.shared_cpus for each in conflicts if each.concerns(name))
         if unexpected := shared - reachable[name]:
             result.failed.setdefault(str(setting), _build_restricted_error(unexpected))
         elif not shared and (parent not in reachable or setting.key in changed):

@@ -1,7 +1,8 @@
 """Reads and writes the CPU affinity of the host's cgroups, IRQs and unbound workqueues.
 
 Cgroups are written directly rather than through systemd's `AllowedCPUs=`. Setting that property would interfere with the
-administrator's own value, and undoing it would require a daemon-reload.
+administrator's own value, and undoing it would require a daemon-reload. A drop-in would be merged with a later one of the
+administrator's, which would then have no effect. The price is that systemd logs an error when a reload cannot clear the cpuset.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 The unit files are the main source. systemd is asked only about units whose files this process cannot see: in a pod, all of them.
 
-Templates, slices and the default in system.conf count too. Except on a Kubernetes node, `taskset` and `numactl` in a service's
+Templates, slices and the default in system.conf count too. So does a failed unit, which must be able to start again, unless
+it is transient. Except on a Kubernetes node, `taskset` and `numactl` in a service's
 start commands and scripts count as settings.
 
 In a pod, systemd is asked at the start, after each daemon-reload and every _MAX_AGE_SECONDS, and no service is restricted until
@@ -14,6 +15,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -25,6 +27,7 @@ from pinfold.enforcement.cgroups.systemd.client import (
     SystemdPermissionError,
     SystemdUnreachableError,
 )
+from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
 from pinfold.enforcement.rules.systemd_units import is_pod_unit, is_workload_cgroup
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet, union
@@ -81,7 +84,9 @@ class _Answer:
 
 
 class UnitReader:
-    """Reads the CPU settings of the host's units. Thread-safe, and never waits for systemd.
+    """Reads the CPU settings of the host's units. Thread-safe.
+
+    It waits for systemd only if a transient unit with such a setting does not run.
 
     root: the directory that contains etc/, run/ and usr/.
     sees_files: False in a pod, which has only /run/systemd.
@@ -100,6 +105,7 @@ class UnitReader:
         self.files = UnitFileReader(root, with_commands=searches_commands)
         self.on_answer: Callable[[], None] = lambda: None
         self._root = root
+        self._bus = SystemdBus(root)
         self._sees_files = sees_files
         self._call_seconds = call_seconds
         self._searches_commands = searches_commands
@@ -130,7 +136,7 @@ class UnitReader:
         scan, of_commands = self._scan
         settings, error = [*find_unit_settings(scan.files, cgroups, nodes), *of_commands], None
         errors = {path: UnknownUnitsError(f"cannot be read: {why}") for path, why in scan.unreadable.items()}
-        is_listening = SystemdBus(self._root).is_listening()
+        is_listening = self._bus.is_listening()
         is_blind = not self._sees_files and (is_listening or "init.scope" in cgroups)
         if is_blind or (scan.dangling and is_listening):
             answer = self._ask(None if is_blind else sorted(scan.dangling)) if asks_systemd else self._answer
@@ -140,7 +146,16 @@ class UnitReader:
             elif answer.error is not None:
                 errors |= dict.fromkeys(["systemd"] if is_blind else scan.dangling, _explain_missing_answer(answer))
         of_host = [each for each in settings if not _is_in_workload(PurePosixPath(each.cgroup), workloads)]
-        return UnitSettings(of_host, scan.directories, errors, error)
+        stopped = {each.subject for each in of_host if each.cgroup not in cgroups}
+        ended = set(filter(self._has_ended, stopped & scan.transient))
+        return UnitSettings([each for each in of_host if each.subject not in ended], scan.directories, errors, error)
+
+    def _has_ended(self, transient_unit: str) -> bool:
+        """Return whether a unit has failed, or is gone since the scan. Otherwise it may wait for a timer, or be starting."""
+        with suppress(SystemdError):
+            has_failed = self._bus.get_unit_property(transient_unit, "Unit", "ActiveState") == "failed"
+            return has_failed or not (self._root / TRANSIENT_UNITS / transient_unit).exists()
+        return False
 
     def _search_commands(self, files: UnitFiles, nodes: Mapping[int, CPUSet]) -> Iterator[Confinement]:
         """Yield the CPUs without which `taskset` or `numactl` would fail at a service's next start, as in a boot."""

@@ -106,6 +106,13 @@ class OwnCgroups:
         except CgroupNameError:
             return ()  # a UID from a manifest that is not a valid cgroup name
 
+    def pod_cgroup_path(self, uid: str) -> PurePosixPath:
+        """Return the cgroup of a pod of `pinfold pin` or `pinfold exec`. Raises CgroupError."""
+        if self.slices is not None and is_host_workload(uid):
+            return self.slices.slice_path(uid)
+        assert self.exec_cgroups is not None
+        return self.exec_cgroups.pod_cgroup_path(uid)
+
     def list_pids(self, key: ContainerCgroup) -> tuple[int, ...]:
         """Return the processes of a container of `pinfold exec` or `pinfold pin`, in ascending order. Raises CgroupError."""
         if self.slices is not None and is_host_workload(key.pod):

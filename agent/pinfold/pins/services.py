@@ -13,6 +13,7 @@ from pathlib import Path, PurePosixPath
 from pinfold.enforcement.cgroups import realtime
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles, cgroup_and_descendants, parse_counters
 from pinfold.enforcement.cgroups.limits import describe_unit_remedy, read_unit_limits
+from pinfold.enforcement.cgroups.pin_slices import delete_properties
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError
 from pinfold.enforcement.cgroups.usage import read_resident_memory
 from pinfold.enforcement.rules.memory_reclaim import subtract_cache
@@ -331,11 +332,14 @@ def _describe_losses_of_container(bus: SystemdBus, target_slice: str, size: Size
             yield f"Warning: in this pin, a workload of {engines} loses {format_settings(lost)}; {remedy}"
 
 
-def remove_slice_limits(bus: SystemdBus, slice_name: str) -> None:
-    """Remove the settings of a slice that no longer has a pod, without stopping its processes. Raises SystemdError."""
+def remove_slice_limits(bus: SystemdBus, slice_name: str, properties: Path) -> None:
+    """Remove the settings of a slice that no longer has a pod, without stopping its processes. Raises CgroupError.
+
+    properties: the directory in which systemd saves them.
+    """
     if bus.get_unit_property(slice_name, "Unit", "ActiveState") == "active":
         bus.set_properties(slice_name, (*NO_SETS, *properties_of(Settings(quota_us=NO_LIMIT, memory_bytes=NO_LIMIT))))
-    bus.revert_unit_files(slice_name)
+    delete_properties(properties, slice_name)
 
 
 def list_pinned_services(unit_directory: Path) -> list[str]:

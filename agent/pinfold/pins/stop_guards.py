@@ -27,7 +27,7 @@ _DROP_IN = "10-pinfold.conf"
 def guard_path(directory: Path, unit: str) -> Path:
     """Return the path of a unit's guard in a directory of unit files.
 
-    A pin's slice gets a unit file, because the agent deletes the drop-ins of that slice whenever the pin has no allocation.
+    A pin's slice gets a unit file, which `systemctl revert` does not delete.
     """
     return directory / unit if uid_of_workload_slice(unit) else directory / f"{unit}.d" / _DROP_IN
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
+from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
 from pinfold.enforcement.rules.systemd_units import is_pod_unit
 from pinfold.pins.formats.unit_files import (
     WITH_CGROUP,
@@ -52,6 +53,7 @@ class UnitFileScan:
     directories: list[str] = field(default_factory=list)  # the existing directories that were listed
     # Units whose file is a link to a missing file. The agent's sandbox hides /home, /root and /tmp.
     dangling: set[str] = field(default_factory=set)
+    transient: set[str] = field(default_factory=set)
     unreadable: dict[str, str] = field(default_factory=dict)  # path -> why
 
 
@@ -141,6 +143,8 @@ class _Walk:
                 files.instances.update(each.name for each in self._list(entry.path) if "@" in each.name)
             elif name.endswith(WITH_CGROUP) and name not in files.fragments and name not in files.aliases:
                 self._read_unit(name, self._resolve(entry), is_link=entry.is_symlink())
+                if directory.endswith(TRANSIENT_UNITS):
+                    self.scan.transient.add(name)
 
     def _read_unit(self, name: str, path: str, *, is_link: bool) -> None:
         files, (directory, _, target) = self.scan.files, path.rpartition("/")

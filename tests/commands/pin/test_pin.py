@@ -78,6 +78,41 @@ def test_pin_avoids_the_cpus_of_other_units_or_names_them(machine):
         assert "run `pinfold unpin db.service && systemctl try-restart db.service`" in conflict
 
 
+def set_threads(node, group, affinities):
+    (node.kernel.root / group / "cgroup.threads").write_text("\n".join(map(str, affinities)))
+    node.threads |= {thread: CPUSet.parse(cpus) for thread, cpus in affinities.items()}
+
+
+def test_pin_names_the_units_and_threads_that_lose_cpus(machine):
+    host = ScriptedHost(machine.folder / "host")
+    host.cgroup("user.slice")
+    for name, line in {"wide": "AllowedCPUs=0-6", "far": "CPUAffinity=0,7", "only": "CPUAffinity=1-6"}.items():
+        host.unit(f"{name}.service", line)
+    machine.hierarchy.create(other := PurePosixPath("system.slice/other.service"))
+    set_threads(machine, other, {70: "0-7", 71: "0", 72: "2-3"})
+    isolation = HostIsolation(host.isolator(), frozenset)
+    with machine.agent(units=ConfinedUnits(host.isolator(), frozenset, lambda: None), host=isolation, isolates=True):
+        warnings = [line for line in machine.pin(cpu="7") if line.startswith("Warning")]
+        assert warnings == [
+            "Warning: far.service (CPUAffinity=0,7) loses CPU 7, and keeps CPU 0",
+            "Warning: wide.service (AllowedCPUs=0-6) loses CPUs 1-6, and keeps CPU 0",
+            "Warning: other.service loses CPUs 2-3, to which it has bound thread 72",
+        ]
+        assert [line for line in machine.pin(cpu="7", memory="1Gi") if line.startswith("Warning")] == []
+    isolation.stop()
+
+
+def test_a_resize_names_the_bound_threads_that_it_moves(pinned):
+    set_threads(pinned, ROOT / SLICE / "db.service", {PID: "1-2", PID + 1: "1", PID + 2: "2"})
+    assert pinned.pin(cpu="1")[-1] == f"Warning: db.service loses CPU 2, to which it has bound thread {PID + 2}"
+
+
+def test_unpin_without_the_agent_says_that_only_the_agent_releases_the_cpus(machine):
+    with machine.agent():
+        machine.pin(cpu="2")
+    assert "To release the CPUs, run `systemctl start pinfold`, and " in machine.unpin()[1]
+
+
 @pytest.mark.long(light=True)
 def test_running_service_is_pinned_only_after_its_restart(node):
     node.restart()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
@@ -12,14 +13,15 @@ import pytest
 
 from pinfold.commands.pin.result import describe_other_services
 from pinfold.commands.status import format_node_status
+from pinfold.config.load import load
 from pinfold.daemon.enforce import host_isolation
 from pinfold.daemon.enforce.host_isolation import HostIsolation, runs_in_installed_unit
-from pinfold.isolation.host_record import NAME
 from pinfold.isolation.rules.cpus import workload_cgroups
 from pinfold.isolation.rules.isolated_pins import IsolatedPods, select_isolated_cpus
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.state import PodPhase
 from pinfold.policies.pods.host_workloads import UNIT_ANNOTATION, pod_name, workload_slice_path
+from pinfold.tools.installation.boot import isolate_saved_pins
 from tests.daemon.simulation import Simulation
 from tests.harness.files import dump_yaml
 from tests.harness.waiting import wait_until
@@ -106,7 +108,7 @@ def test_services_leave_the_cpus_of_a_pin_until_it_is_unpinned(node):
     changed = {name for name, value in node.host.values().items() if value != before[name]}
     assert (node.left_to_cron(), changed) == (ALL - cpus, {"system.slice", CRON, "user.slice"})
     node.unpin("db.service")
-    wait_until(lambda: not (node.host.state / NAME).exists(), "the restore")
+    wait_until(lambda: not node.host.record.exists(), "the restore")
     assert (node.host.values(), "hostIsolation" in node.call("status")) == (before, False)
 
 
@@ -153,15 +155,64 @@ def test_services_leave_the_cpus_of_a_container_when_it_first_starts(node):
 
 
 @pytest.mark.parametrize("is_installed", [True, False])
-def test_a_manifest_pod_counts_from_its_first_command_under_the_installed_unit(node, is_installed):
+def test_a_manifest_pod_counts_while_a_command_runs_under_the_installed_unit(node, monkeypatch, is_installed):
+    monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
     node.is_installed = is_installed
     node.restart()
     node.apply("job")
     assert ("hostIsolation" in node.settled(), node.host.writes) == (False, [])
     node.manager.record_container_start("job", "app")
-    node.call("look")
+    for _ in range(3):
+        node.host.run(str(SLICE_OF("job")), "0-7")
+        node.call("look")
+        node.outputs["host"].wait_until_applied(CPUSet.of([1]))
+        assert node.left_to_cron() == (ALL - CPUSet.of([1]) if is_installed else ALL)
+        node.host.run(str(SLICE_OF("job")))
+        node.until_cron_has(ALL)
+        wait_until(lambda: "hostIsolation" not in node.call("status"), "the status")
+    node.pin("db.service", 2)
+    assert node.describe("db.service") == ["Other services: keep CPUs 0-1,4-7"]
+
+
+def reboot(node):
+    """Make the pass of pinfold-boot.service on the rebooted host, and return the CPUs of system.slice."""
+    node.kill()
+    node.host.reboot()
+    shutil.copytree(node.host.state, node.directory, dirs_exist_ok=True)  # they are one directory on a real host
+    overrides = {"state.directory": str(node.directory), "enforcement.cgroupRoot": str(node.host.cgroups)}
+    isolate_saved_pins(load(node.folder / "config.yaml", overrides).config)
+    return (node.host.cgroups / "system.slice/cpuset.cpus").read_text().strip()
+
+
+def test_in_a_boot_services_leave_the_pins_that_will_start(node):
+    node.host.run("system.slice/db.service", "0-7")  # it awaits its restart
+    pinned = node.pin("db.service", 2)
+    node.pin("shop", 1)  # it has never started
+    node.pin("old.service", 1)
+    node.apply("job")
+    node.manager.record_container_start("job", "app")
+    (node.folder / "manifests/pin-old.yaml").unlink()  # the agent does not see this any more
+    assert reboot(node) == str(ALL - pinned)
+
+
+def test_in_a_boot_a_program_finds_the_exclusive_cpu_to_which_it_binds_itself(node):
+    node.host.run("system.slice/binder.service", "3")
+    node.pin("db.service", 7)
     node.settled()
-    assert node.left_to_cron() == (ALL - CPUSet.of([1]) if is_installed else ALL)
+    assert reboot(node) == "0,3"
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"enforcement": {"hostIsolation": False}},
+        {"enforcement": {"hostIsolation": True}, "sources": {"kubelet": {"url": "http://127.0.0.1:1"}}},
+    ],
+)
+def test_a_boot_does_not_change_if_isolation_is_off_or_on_a_kubernetes_node(node, keys):
+    node.pin("db.service", 2)
+    node.configure(**keys)
+    assert reboot(node) == ""
 
 
 @pytest.mark.parametrize(("unit", "expected"), [("pinfold.service", True), ("not-pinfold.service", False)])

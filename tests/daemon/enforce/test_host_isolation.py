@@ -28,7 +28,6 @@ from pinfold.daemon.pins import confined_units
 from pinfold.daemon.pins.confined_units import ConfinedUnits
 from pinfold.daemon.requests.queries import ControlQueries
 from pinfold.enforcement.formats.nri import ContainerEvent, Event, NRIContainer
-from pinfold.isolation.host_record import NAME
 from pinfold.isolation.isolator import Isolator
 from pinfold.isolation.rules.cpus import workload_cgroups
 from pinfold.model.pod import QOSClass
@@ -72,7 +71,7 @@ class Node(Simulation):
         return self.until(lambda status: "pending" not in isolation_states(status).values())
 
     def until_restored(self):
-        wait_until(lambda: not (self.host.state / NAME).exists(), "the restore")
+        wait_until(lambda: not self.host.record.exists(), "the restore")
         assert self.host.values() == self.original
 
     def start_container(self, name, seconds):
@@ -407,7 +406,7 @@ def test_release_command_restores_host_settings_while_agent_is_stopped(tmp_path)
     assert node.host.values()["24"] == WITHOUT_1
     assert CliRunner().invoke(release.command, [*words, "--apply"], standalone_mode=False).return_value == 0
     assert node.host.read(f"{node.host.cgroups}/user.slice/cpuset.cpus") == "1-4"
-    assert (node.host.values()["24"], (node.host.state / NAME).exists()) == ("0-7", False)
+    assert (node.host.values()["24"], node.host.record.exists()) == ("0-7", False)
 
 
 @pytest.mark.parametrize(

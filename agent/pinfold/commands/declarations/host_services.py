@@ -17,6 +17,7 @@ from pinfold.commands.common.options import add_config_options
 )
 @click.option("--apply", "mode", flag_value="apply", help="Write the drop-in files.")
 @click.option("--remove", "mode", flag_value="remove", help="Remove the drop-in files.")
+@click.option("--at-boot", "mode", flag_value="boot", hidden=True)  # for pinfold-boot.service
 @click.option(
     "--shared",
     is_flag=True,
@@ -46,6 +47,10 @@ def command(**options: Any) -> int:
       pinfold host-services --apply
       pinfold host-services --remove
     """
+    if options["mode"] == "boot":
+        from pinfold.tools.installation.boot import isolate_before_services
+
+        return isolate_before_services()
     from pinfold.commands.host_services import run_host_services
 
     return run_host_services(**options)

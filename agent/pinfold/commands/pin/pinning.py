@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +24,7 @@ from pinfold.commands.pin.clients import (
 )
 from pinfold.commands.pin.evictions import describe_eviction, describe_return
 from pinfold.commands.pin.files import read_file, replace_file_with_rollback
+from pinfold.commands.pin.losses import ChosenCPUs, describe_losses_of_others, describe_moved_threads, read_chosen_cpus
 from pinfold.commands.pin.manifest import (
     build_pod_manifest,
     check_manifest_is_readable,
@@ -46,13 +47,9 @@ from pinfold.pins import services, stop_guards
 from pinfold.pins.formats.unit_files import unit_cgroup
 from pinfold.pins.service_affinity import AgentKnowledge
 from pinfold.pods.formats.manifests import decode_manifests
-from pinfold.policies.pods.cpu_preferences import (
-    CPUPreferences,
-)
-from pinfold.policies.pods.host_workloads import (
-    pod_name,
-    pod_uid,
-)
+from pinfold.policies.host_units.conflicts import Confinement
+from pinfold.policies.pods.cpu_preferences import CPUPreferences
+from pinfold.policies.pods.host_workloads import pod_name, pod_uid
 from pinfold.status.formats.status_json import select_problems
 
 
@@ -71,6 +68,7 @@ class _Plan:
     had_memory_limit: bool
     earlier_size: Size | None  # None unless the service is set to start in the slice already
     knowledge: AgentKnowledge
+    chosen: ChosenCPUs
     node_before: Status
 
     @property
@@ -165,6 +163,7 @@ def _plan_pin(
     manifest = build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
     affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer["affinities"].items()}
     knowledge = AgentKnowledge(affinities, pins_memory, CPUSet.parse(answer["isolatedCpus"]))
+    units = [Confinement(cgroup, setting, CPUSet.parse(cpus)) for cgroup, setting, cpus in answer["units"]]
     has_moved = bool(service) and services.get_service_slice(clients.systemd, service) == slice_name
     return _Plan(
         service=service,
@@ -178,6 +177,7 @@ def _plan_pin(
         had_memory_limit=MEMORY in limits_before,
         earlier_size=Size.of([before]) if before and has_moved else None,
         knowledge=knowledge,
+        chosen=read_chosen_cpus(clients, units),
         node_before=node_before,
     )
 
@@ -309,8 +309,24 @@ def _describe_outcome(
         *describe_other_services(service, status, node),
         describe_next_step(service, plan.slice_name, status),
         *effects,
+        *_describe_losses(plan, trial, outcome),
         *outcome.conflicts,
     ]
+
+
+def _describe_losses(plan: _Plan, trial: _Trial, outcome: _Outcome) -> Iterator[str]:
+    cpus = CPUSet.parse(outcome.status["containers"][0]["cpus"])
+    yield from describe_moved_threads(plan.chosen, plan.slice_name, cpus)
+    isolation = outcome.node.get("hostIsolation")
+    if isolation is not None and "services" in isolation["parts"]:
+        taken = _get_exclusive_cpus(outcome.status) - _get_exclusive_cpus(trial.status_before)
+        left = CPUSet.parse(isolation["remainingCpus"])
+        yield from describe_losses_of_others(plan.chosen, [plan.slice_name, plan.service], taken - left, left)
+
+
+def _get_exclusive_cpus(pod: PodEntry | None) -> CPUSet:
+    is_exclusive = pod is not None and pod["containers"][0]["isolation"] != "host"
+    return CPUSet.parse(pod["containers"][0]["cpus"]) if pod and is_exclusive else CPUSet()
 
 
 def _read_memory_nodes(clients: HostClients, slice_name: str) -> CPUSet:

@@ -60,22 +60,23 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
             _remove_drop_in(clients, pod, drop_in, undo, has_manifest=has_manifest)
         write_or_remove_file(path, None)
         undo.pop_all()
+    step = f"run `{format_restart_command(service)}`" if service else "recreate the container without --cgroup-parent"
     try:
         clients.agent.call("look", {})
         after = clients.agent.fetch_status()
     except AgentNotRunningError:
-        returned = give_back_without_agent(clients.systemd, read_other_pins(path))
-        if returned:
-            return [f"{subject} is unpinned", *returned]
+        return [
+            f"{subject} is unpinned, but its CPUs stay allocated, because the agent is not running",
+            f"To release the CPUs, run `systemctl start pinfold`, and if the workload still runs, {step}",
+            *give_back_without_agent(clients.systemd, read_other_pins(path)),
+        ]
     except AgentError as error:
         return [f"{subject} is unpinned", f"Warning: the agent has not confirmed that: {error}; see `pinfold status`"]
-    else:
-        returned = describe_return(before or after, after, f"default/{pod}")
-        if not any(each["uid"] == pod_uid(pod) for each in after["pods"]):
-            return [f"{subject} is unpinned, and its CPUs are released", *returned]
-        if returned:
-            return [f"{subject} is unpinned; its eviction is still stopping it", *returned]
-    step = f"run `{format_restart_command(service)}`" if service else "recreate the container without --cgroup-parent"
+    returned = describe_return(before or after, after, f"default/{pod}")
+    if not any(each["uid"] == pod_uid(pod) for each in after["pods"]):
+        return [f"{subject} is unpinned, and its CPUs are released", *returned]
+    if returned:
+        return [f"{subject} is unpinned; its eviction is still stopping it", *returned]
     lines = [f"{subject} is unpinned; its CPUs stay allocated until it stops", f"To release the CPUs, {step}"]
     with suppress(SystemdError):
         if service and clients.systemd.version() < _KEEPS_LIMITS_VERSION:
@@ -93,7 +94,7 @@ def _remove_drop_in(clients: HostClients, pod: str, drop_in: Path, undo: ExitSta
     if is_listening:
         clients.systemd.reload()
         if slice_name and not _is_admitted(clients, pod, default=has_manifest):
-            services.remove_slice_limits(clients.systemd, slice_name)
+            services.remove_slice_limits(clients.systemd, slice_name, clients.units.with_name("system.control"))
 
 
 def _try_reload(systemd: SystemdBus) -> None:

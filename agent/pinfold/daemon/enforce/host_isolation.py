@@ -23,8 +23,10 @@ from math import inf
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from pinfold.checkpoints import file_names
 from pinfold.checkpoints.mode import Mode
 from pinfold.config.schema import Config
+from pinfold.daemon.decide.node_rules import NodeRules
 from pinfold.daemon.decide.rules import read_boot_id
 from pinfold.daemon.decide.state import Snapshot
 from pinfold.enforcement.rules.systemd_units import is_pod_unit
@@ -54,6 +56,7 @@ from pinfold.isolation.unit_settings import UnitReader
 from pinfold.isolation.watch import FILE_CHANGES, NEW_CHILDREN, REMOVED_CHILDREN, WRITES, ChangeWatch
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import Problem
+from pinfold.model.state import State
 from pinfold.model.status_keys import HostIsolationEntry, IsolationPart
 from pinfold.policies.host_units.conflicts import ALLOWED_CPUS, Confinement, parent_cgroup
 from pinfold.support.log import log_event
@@ -79,7 +82,9 @@ def build_isolator(config: Config) -> Isolator:
     units = UnitReader(
         settings.root, sees_files=own_pod_name() is None, searches_commands=not config.sources.has_kubelet_source
     )
-    return Isolator(settings, HostRecordFile(Path(config.state.directory), read_boot_id(config)), units)
+    directory = Path(config.state.directory)
+    record = HostRecordFile(settings.root, directory, read_boot_id(config))
+    return Isolator(settings, record, directory / file_names.CPU_CONFLICTS, units)
 
 
 def runs_in_installed_unit(cgroup_file: Path = Path("/proc/self/cgroup")) -> bool:
@@ -146,7 +151,7 @@ class HostIsolation:
 
     get_workload_cgroups: returns the cgroups that must never be restricted.
     enforces: False in observe-only mode, in which host settings are only restored.
-    get_slice: returns a pin's slice by its UID; None if the node has no such slices.
+    get_slice: see `select_isolated_cpus`.
     is_installed: whether the agent runs in its unit. One that was started by hand does not change the host for `pinfold exec`.
     """
 
@@ -181,18 +186,19 @@ class HostIsolation:
 
     def update(self, snapshot: Snapshot) -> None:
         """Compute the desired host isolation from a state snapshot, and pass it to the worker thread without waiting."""
-        goal = self._build_goal(snapshot)
+        goal = self.build_goal(snapshot.rules, snapshot.state, snapshot.mode)
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
             self._request_isolation_pass(goal)
 
-    def _build_goal(self, snapshot: Snapshot) -> DesiredIsolation:
-        options, managers = snapshot.rules.options, snapshot.rules.managers
+    def build_goal(self, rules: NodeRules, state: State, mode: Mode) -> DesiredIsolation:
+        """Return the isolation for a state, once all its workloads have started."""
+        options, managers = rules.options, rules.managers
         parts, is_default = options.host_isolation, options.isolates_by_default
-        if not (parts or is_default) or not self._enforces or snapshot.mode is Mode.RELEASED:
+        if not (parts or is_default) or not self._enforces or mode is Mode.RELEASED:
             return DesiredIsolation()
         reserved = managers.cpu.reserved if managers.cpu is not None else CPUSet()
         pods = self._default_pods if is_default else IsolatedPods.ALL
-        exclusive, pins = select_isolated_cpus(snapshot.state, pods, reserved, self._get_slice)
+        exclusive, pins = select_isolated_cpus(state, pods, reserved, self._get_slice)
         boot_isolated = managers.machine.isolated
         if is_default:
             if not exclusive or check_service_isolation_support(self._isolator.settings.cgroup_mount) is not None:
@@ -213,7 +219,8 @@ class HostIsolation:
 
     def plan_restore(self) -> HostRestoreResult:
         """Return the host settings that `pinfold release` would restore, with their saved original values."""
-        isolator = Isolator(self._isolator.settings, self._isolator.file, self._isolator.units)
+        other = self._isolator  # the worker thread's
+        isolator = Isolator(other.settings, other.file, other.conflicts_file, other.units)
         result = isolator.apply(DesiredIsolation(), dry_run=True)
         return HostRestoreResult(_encode_changed_settings(result), {})
 
@@ -231,9 +238,11 @@ class HostIsolation:
 
     def status(self) -> HostIsolationEntry | None:
         """Return the isolation status of the host's services, IRQs and workqueues, or None if host isolation is disabled."""
-        if not self._goal.parts:
-            return None
         report, parts = self._report, dict[str, IsolationPart]()
+        waiting = report.waiting if report.goal == self._goal else ()
+        goal = self._goal.without_pins(pin for pin in waiting if pin.is_command)
+        if not goal.parts or (goal.command_cpus and not goal.exclusive):
+            return None
         is_current = report.goal == self._goal and not self._is_stalled() and not self._worker.crash_error
         for part in (each for each in IsolationTarget if each in self._goal.parts):
             if not is_current or (found := report.result.parts.get(part)) is None:
@@ -246,11 +255,10 @@ class HostIsolation:
                 "failed": {subject: str(error) for subject, error in found.failed.items()},
                 "pending": list(found.pending),
             }
-        waiting = report.waiting if report.goal == self._goal else ()
         return {
-            "cpus": str(self._goal.without_pins(waiting).exclusive),
-            "remainingCpus": str(self._goal.free - self._goal.boot_isolated),
-            "waitingFor": [pin.pod for pin in waiting],
+            "cpus": str(goal.without_pins(waiting).exclusive),
+            "remainingCpus": str(goal.free - goal.boot_isolated),
+            "waitingFor": [pin.pod for pin in waiting if not pin.is_command],
             "parts": parts,
         }
 
@@ -274,7 +282,7 @@ class HostIsolation:
         """Return a message for each host isolation failure, such as IRQs that could not be moved or restored."""
         problems = tuple(_describe_problems(self._report))
         if self._is_stalled():
-            message = "host isolation: a write to a host setting or to the state directory is hanging"
+            message = "host isolation: a write to a host setting or to a file is hanging"
             return (Problem(message, remedy="check the kernel's log and the disk"), *problems)
         return problems
 
@@ -318,7 +326,9 @@ class HostIsolation:
         while not stopping.is_set():
             with self._changed:
                 goal, request, result = self._goal, self._requested, self._report.result
-                self._vacated = {part: self._vacated.get(part, CPUSet()) & goal.exclusive for part in goal.parts}
+                # This pass may find that no command runs, and give its CPUs back just as the next one starts.
+                certain = goal.exclusive - goal.command_cpus
+                self._vacated = {part: self._vacated.get(part, CPUSet()) & certain for part in goal.parts}
             began = self._busy_since = time.monotonic()
             # read before the pass, so that the next poll detects a change that is made while the pass runs
             waiting, deciding = self._find_waiting_pins(goal)
@@ -352,7 +362,9 @@ class HostIsolation:
             timeout_seconds = 0.0 if changes else self._choose_timeout(report, watch, resync)
             with self._changed:
                 self._report, self._completed, self._busy_since = report, request, inf
-                self._vacated = dict.fromkeys(goal.parts, goal.exclusive)
+                # A command's start waits for its pass, unless it joins a plain cgroup, which happens only afterward.
+                idle = [pin for pin in waiting if pin.is_command and pin.slice.suffix == ".slice"]
+                self._vacated = dict.fromkeys(goal.parts, goal.without_pins(idle).exclusive)
                 self._behind_since = inf if request == self._requested else time.monotonic()
                 self._changed.notify_all()
             rested = min(2 * time.monotonic() - began, time.monotonic() + _LONGEST_REST_SECONDS)
@@ -401,6 +413,9 @@ class HostIsolation:
                 paths[f"{mount}/{name}/cgroup.subtree_control"] = WRITES
             paths.update({f"{mount}/{name}/cpuset.cpus": WRITES for name in layout.with_cpuset})
             paths.update(dict.fromkeys(layout.unit_directories, FILE_CHANGES))
+            for each in layout.confinements:
+                if each.cpus <= goal.exclusive:  # the conflict can end with the unit
+                    paths[f"{mount}/{parent_cgroup(each.cgroup)}"] |= REMOVED_CHILDREN
         for name in deciding:
             paths[f"{mount}/{name}/cgroup.events"] = WRITES
             # The kernel drops that event if the cgroup is removed first. A pin's slice may not exist yet.

@@ -28,6 +28,7 @@ from pinfold.daemon.enforce.host_isolation import HostIsolation, HostRestoreResu
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.features import Features, Query
 from pinfold.daemon.node_status import NodeStatus
+from pinfold.daemon.pins.confined_units import UnitAvoidance
 from pinfold.daemon.pins.exec_kills import ExecKillWatch
 from pinfold.daemon.pins.host_workloads import (
     PinWatch,
@@ -52,6 +53,7 @@ from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.formats.pod_names import full_names, similar_pod
 from pinfold.policies.eligibility import has_slice
+from pinfold.policies.host_units.conflicts import Confinement
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.reconcile.handler_errors import contain_errors
 from pinfold.reconcile.handlers import ask
@@ -109,6 +111,11 @@ class ControlMethods:
     @property
     def pins(self) -> PinWatch:
         return next(feature for feature in self.features.all if isinstance(feature, PinWatch))
+
+    def list_units(self) -> Sequence[Confinement]:
+        """Return the host's units that have chosen their CPUs."""
+        self.features.before_allocation()
+        return next((each.get_units() for each in self.features.all if isinstance(each, UnitAvoidance)), ())
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
@@ -237,12 +244,14 @@ class ControlMethods:
         """Return the slice of a pin, and what `pinfold pin` needs for its checks. `uid` may be empty."""
         if not isinstance(uid := params.get("uid"), str):
             raise ControlRequestError("pin-slice requires uid", hint=_MATCH_VERSIONS)
+        units = self.list_units() if uid else ()
         return {
             "slice": require_workload_slices(self.enforcement).slice_path(uid).name,
             "abandoned": list(self._find_abandoned_pins()) if uid else [],
             "queueLabel": self.state_manager.rules.options.queue_label,
             "hasAccountant": self.state_manager.rules.options.has_accountant,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
+            "units": [[each.cgroup, each.setting, str(each.cpus)] for each in units],
             "isolatedCpus": str(self.host.isolated_cpus) if self.host is not None else "",
             "hold": str(inhibitor_path(self.state_manager.directory, uid)),
         }

@@ -9,14 +9,12 @@ cycle with the agent's own dependencies.
 The properties are in /etc/systemd/system.control. A repair that was applied while the agent was stopped reaches them at its
 next start. A workload whose CPUs are gone still starts, and is `not applied` until the agent replaces them.
 `pinfold status` shows these CPUs as `offline`.
-
-After a slice's properties are removed, systemd 257 can warn that unrelated units have changed on disk. The warning is wrong,
-and ends with the next daemon-reload, which the agent never causes.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -61,6 +59,20 @@ from pinfold.policies.pods.host_workloads import (
 PERSISTENT_PROPERTIES = Path("/etc/systemd/system.control")
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 _PODMAN_PAYLOAD = "libpod-payload-"
+
+
+def delete_properties(directory: Path, unit: str) -> None:
+    """Delete the persistent properties of a slice. Raises CgroupError.
+
+    After `systemctl revert`, systemd 257 would warn of every unit that it has changed on disk, until the next daemon-reload.
+    """
+    path = directory / f"{unit}.d"
+    try:
+        if path.exists():
+            shutil.rmtree(path)
+    except OSError as error:
+        hint = f"install the current pinfold.service, which may write {directory}, and restart the agent"
+        raise CgroupError(path, f"cannot be deleted: {error.strerror}", hint=hint) from error
 
 
 class WorkloadSlices:
@@ -278,11 +290,11 @@ class WorkloadSlices:
         is_active = self._bus.get_unit_property(group.name, "Unit", "ActiveState") == "active"
         if is_active and self._bus.get_unit_property(group.name, "Unit", "RequiredBy"):
             return  # stopping the slice would stop a service that is just restarting in it
-        self._bus.revert_unit_files(group.name)
         if is_active:
             self._bus.stop_own_slice(group.name)
         elif self._hierarchy.exists(group):
             self._hierarchy.remove(group)
+        delete_properties(self._properties, group.name)
 
     def _locate_tasks(self, group: PurePosixPath, service: str) -> ContainerTaskLocation | None:
         members = [name for name in self._list_child_cgroups(group) if self.list_pids(group / name)]

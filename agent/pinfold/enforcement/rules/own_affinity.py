@@ -23,6 +23,7 @@ class CgroupProcesses:
 
     affinities: Mapping[int, CPUSet]  # by PID: the union of the affinities of its threads
     own: Mapping[int, CPUSet]  # the processes that have chosen their CPUs
+    is_worker_pool: bool = False  # then `own` is empty, because the program takes the CPUs that it gets
 
 
 def find_own_affinities(
@@ -35,23 +36,24 @@ def find_own_affinities(
     explained: the sets that an affinity can come from instead, such as the unit's `CPUAffinity=`.
     """
     inherited = manager & allowed or allowed
-    own = {
+    return {
         pid: cpus
         for pid, cpus in affinities.items()
         if cpus and cpus <= allowed and not inherited <= cpus and all(cpus != each & allowed for each in explained)
     }
-    return {} if _is_worker_pool(set(own.values()), inherited) else own
 
 
-def _is_worker_pool(affinities: Collection[CPUSet], inherited: CPUSet) -> bool:
-    """Return whether a program has spread its workers over the CPUs that it found, which may have changed since."""
+def is_worker_pool(processes: CgroupProcesses, inherited: CPUSet, online: CPUSet) -> bool:
+    """Return whether a program has spread its workers over the CPUs that it found, which may have changed since.
+
+    nginx has a master and a worker for each CPU of the machine. A worker stays unbound if its CPU was exclusive at the start.
+    """
+    affinities = set(processes.own.values())
+    if len(affinities) < 2 or any(len(each) > _CPUS_PER_WORKER for each in affinities):
+        return False
     used = union(affinities)
-    return (
-        len(affinities) > 1
-        and all(len(each) <= _CPUS_PER_WORKER for each in affinities)
-        and min(inherited) in used
-        and not is_narrow(used & inherited, inherited)
-    )
+    has_worker_for_each_cpu = len(processes.affinities) > len(online)
+    return min(inherited) in used and (has_worker_for_each_cpu or not is_narrow(used & inherited, inherited))
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,8 @@ def remember_affinities(
             yield from (RememberedAffinity(cgroup, pid, cpus, now_seconds) for pid, cpus in processes.own.items())
     for each in earlier:
         processes = found.get(each.cgroup) or CgroupProcesses({}, {})
+        if processes.is_worker_pool:  # its first worker was seen alone
+            continue
         if each.pid not in processes.affinities:
             if now_seconds - each.seen_seconds < REMEMBERED_SECONDS:
                 yield each

@@ -3,16 +3,22 @@
 Suppose that a thread has requested CPUs 1-2, and CPU 2 leaves its cpuset. An older kernel gives the thread the whole
 cpuset. The thread should have CPU 1, and CPUs 1-2 again when CPU 2 returns. Source: sched_setaffinity(2), and
 `user_cpus_ptr` in kernel/sched.
+
+A request for the whole cpuset binds nothing, so such a thread is released when CPUs return (`thread_affinity`). Unlike in a
+container, that happens after the write, because only then does the kernel show the exclusive CPUs of a binding.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from pinfold.model.cpuset import CPUSet
+from pinfold.enforcement.rules.thread_affinity import CpusetChange
+from pinfold.model.cpuset import MAX_CPUS, CPUSet
 from pinfold.policies.host_units.conflicts import AFFINITY, PROCESS, Confinement
+
+_ALL_CPUS = CPUSet((1 << MAX_CPUS) - 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +51,35 @@ def expect_affinities(cgroup: str, settings: Sequence[Confinement], ordinary: CP
     if is_unit or cgroup.startswith("user.slice/"):
         others += [*(each.cpus for each in manager), ordinary]
     return ExpectedAffinities(next(iter(configured), CPUSet()), tuple(filter(None, others)))
+
+
+def is_left_behind(affinity: CPUSet, whole: CPUSet, earlier_cpuset: CPUSet) -> bool:
+    """Return whether a thread has exactly what is left of an earlier cpuset, and lacks CPUs that have joined it.
+
+    whole: what the thread would have now if it had not made a request of its own.
+    """
+    change = CpusetChange(before=whole, after=whole, first=earlier_cpuset)
+    return bool(affinity) and affinity <= whole and change.releases(affinity, ())
+
+
+def find_releases(
+    now: CgroupAffinities, earlier: CgroupAffinities | None, expected: ExpectedAffinities, cpusets: Collection[CPUSet]
+) -> dict[int, CPUSet]:
+    """Return the threads that a change of their cpuset has left behind, with the CPUs to request for each.
+
+    A thread whose binding `find_requests` has seen before the change gets no more than that.
+
+    cpusets: those that pinfold has given the cgroup and its ancestors, as far as a thread may still request them.
+    """
+    known, releases = earlier.threads if earlier is not None else {}, {}
+    for thread, affinity in now.threads.items():
+        if affinity == now.allowed:
+            continue
+        settings = (cpus for cpus in (expected.configured, *expected.others) if affinity <= cpus)
+        request = known.get(thread) or next(settings, _ALL_CPUS)
+        if any(is_left_behind(affinity, request & now.allowed, cpus) for cpus in cpusets):
+            releases[thread] = request
+    return releases
 
 
 def find_requests(

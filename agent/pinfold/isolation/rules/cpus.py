@@ -16,7 +16,6 @@ The default affinity of new IRQs is restricted too. An IRQ that would have no CP
 
 If `hostIsolation` is not set, cpusets keep the CPUs in `isolcpus=`, so that `taskset` can still use them. The first process of
 a new top-level slice can run on all CPUs until the agent reacts. The same can happen to a unit after `systemctl daemon-reload`.
-Docker rejects a `--cpus` above the number of CPUs that remain for its daemon. A pinned container does not need that option.
 """
 
 from __future__ import annotations
@@ -39,7 +38,6 @@ from pinfold.policies.host_units.conflicts import (
     PROCESS,
     Confinement,
     is_narrow,
-    is_system_service,
     parent_cgroup,
 )
 
@@ -62,6 +60,11 @@ class DesiredIsolation:
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
     boot_isolated: CPUSet = field(default_factory=CPUSet)  # the CPUs of `isolcpus=`; host activity is not moved to them
     pins: tuple[WatchedPin, ...] = ()  # their CPUs are part of `exclusive`
+
+    @property
+    def command_cpus(self) -> CPUSet:
+        """The CPUs that are exclusive only while a command of `pinfold exec` runs."""
+        return union(pin.cpus for pin in self.pins if pin.is_command)
 
     def without_pins(self, pins: Iterable[WatchedPin]) -> DesiredIsolation:
         """Return the isolation that leaves the host the CPUs of these pins."""
@@ -116,10 +119,14 @@ def affinity_setting_name(key: Key) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SavedAffinity:
-    """The original CPU affinity of a host cgroup, IRQ or workqueue, and the values that pinfold may have replaced it with."""
+    """The original CPU affinity of a host cgroup, IRQ or workqueue, and the values that pinfold may have replaced it with.
+
+    wider: a cgroup's earlier cpusets that include its present one. A thread that has requested one of them looks unbound.
+    """
 
     original: CPUSet
     written: frozenset[CPUSet]
+    wider: frozenset[CPUSet] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,13 +179,20 @@ def plan_affinity_writes(
     for setting, original, wanted in (*_plan_cpusets(originals, cgroups, desired, confinements), *others):
         part, name = setting.key
         if written := frozenset({setting.cpus, wanted} - {original}):
-            saved[setting.key] = SavedAffinity(original, written)
+            saved[setting.key] = SavedAffinity(original, written, _list_wider_cpusets(originals, setting))
         if wanted != setting.cpus:
             writes.append(AffinityWrite(setting, wanted, restores=wanted == original))
         if part is IsolationTarget.INTERRUPTS:
             irqs[name] = setting.handlers or originals.irqs.get(name, ())
     has_interrupts = any(part is IsolationTarget.INTERRUPTS for part, _ in saved)
     return OriginalHostAffinities(saved, irqs if has_interrupts else {}, originals.bans), tuple(writes)
+
+
+def _list_wider_cpusets(originals: OriginalHostAffinities, setting: AffinitySetting) -> frozenset[CPUSet]:
+    saved = originals.saved.get(setting.key)
+    if saved is None or setting.key[0] is not IsolationTarget.SERVICES:
+        return frozenset()
+    return frozenset(cpus for cpus in saved.written | saved.wider if setting.cpus <= cpus) - {setting.cpus}
 
 
 def must_move_irq(originals: OriginalHostAffinities, irq: AffinitySetting, desired: DesiredIsolation) -> bool:
@@ -212,6 +226,13 @@ def _original_affinity(originals: OriginalHostAffinities, setting: AffinitySetti
     return original_cpus(originals, setting.key, setting.cpus)
 
 
+def list_written_cpusets(originals: OriginalHostAffinities, cgroup: str) -> list[CPUSet]:
+    """Return the cpusets that pinfold may have given a cgroup and its ancestors."""
+    groups = (PurePosixPath(cgroup), *PurePosixPath(cgroup).parents)
+    saved = (originals.saved.get((IsolationTarget.SERVICES, str(each))) for each in groups)
+    return [cpus for each in saved if each is not None for cpus in each.written | each.wider]
+
+
 def list_explained_affinities(
     cgroup: str, originals: OriginalHostAffinities, unit_settings: Iterable[Confinement]
 ) -> list[CPUSet]:
@@ -219,10 +240,7 @@ def list_explained_affinities(
 
     These are what its unit configures, and the cpusets that pinfold has written, which a program may have saved and restored.
     """
-    groups = (PurePosixPath(cgroup), *PurePosixPath(cgroup).parents)
-    saved = (originals.saved.get((IsolationTarget.SERVICES, str(each))) for each in groups)
-    written = [cpus for each in saved if each is not None for cpus in each.written]
-    return written + [
+    return list_written_cpusets(originals, cgroup) + [
         each.cpus for each in unit_settings if each.setting in (AFFINITY, PROCESS) and each.concerns(cgroup)
     ]
 
@@ -281,7 +299,8 @@ def _plan_cpusets(
         is_restricted = is_on and not setting.exempt and (parent.is_restricted or bool(allowed & desired.exclusive))
         if is_restricted:
             needed = union(cpus for each, cpus in needs if each.concerns(setting.key[1]))
-            target = (allowed & free - desired.boot_isolated or allowed & free or allowed) | (allowed & needed)
+            usable = allowed & free - desired.boot_isolated or allowed & free
+            target = (usable | allowed & needed) or allowed
             if not (original & parent.effective or parent.effective) <= target:
                 wanted = target
         effective = wanted & parent.effective or parent.effective
@@ -304,15 +323,14 @@ def find_needed_cpus(
 ) -> list[tuple[Confinement, CPUSet]]:
     """Return the exclusive CPUs and the CPUs of `isolcpus=` that must stay available to each confined unit.
 
-    A unit keeps exclusive CPUs only if it has no others. A process outside the system's services never does: any user
-    can set an affinity, and nothing has to start with it again.
+    A unit keeps exclusive CPUs only if it has no others.
     """
     online, needs = union(desired.nodes.values()), []
     for each in confinements:
         free = each.cpus - desired.exclusive
         if not free:
-            if each.setting != PROCESS or is_system_service(each.cgroup):
-                needs.append((each, each.cpus))
+            if each.may_share:
+                needs.append((each, each.shared_cpus))
         elif free & desired.boot_isolated and (free <= desired.boot_isolated or is_narrow(each.cpus, online)):
             needs.append((each, free & desired.boot_isolated))
     return needs

@@ -5,8 +5,8 @@ would move it off its own CPUs. The host therefore leaves a pin's CPUs only once
 
 For a template, all earlier instances must have ended. A container or a guest counts from its first start in the pin's slice.
 
-If the agent runs as `pinfold.service`, services also leave the CPUs of a manifest pod before its first `pinfold exec`, and
-return when the pod is gone. With `hostIsolation: true`, they leave as soon as such a pod is admitted.
+If the agent runs as `pinfold.service`, services also leave the CPUs of a manifest pod while a command of `pinfold exec`
+runs in it. With `hostIsolation: true`, they leave as soon as such a pod is admitted.
 """
 
 from __future__ import annotations
@@ -26,21 +26,22 @@ class IsolatedPods(Enum):
     """The pods whose exclusive CPUs the host leaves."""
 
     ALL = auto()  # with `enforcement.hostIsolation`
-    PINS_AND_EXEC = auto()  # the default under the installed unit: also the pods that `pinfold exec` has started
+    PINS_AND_EXEC = auto()  # the default under the installed unit: also the pods in which `pinfold exec` runs
     PINS = auto()  # the default of an agent that was started by hand
 
 
 @dataclass(frozen=True, slots=True)
 class WatchedPin:
-    """A pin whose workload may still run outside its slice.
+    """A pin whose workload may still run outside its slice, or a pod of `pinfold exec`.
 
-    service: "" for a container that has not been seen in the slice. Its earlier instance can be anywhere.
+    service: "" if the host leaves once the slice has a process. A container's earlier instance can be anywhere.
     """
 
     pod: str
     cpus: CPUSet
     service: str
     slice: PurePosixPath
+    is_command: bool = False  # of `pinfold exec`, so nobody waits for it to start
 
 
 def select_isolated_cpus(
@@ -51,7 +52,7 @@ def select_isolated_cpus(
     The host keeps the reserved CPUs, even one that a pod had before it was reserved. It gets a pin's CPUs back with
     `pinfold unpin`, so that the service finds them when it restarts among the others.
 
-    get_slice: returns a pin's slice by its UID; None if the node has no such slices.
+    get_slice: returns the cgroup of a pin or a manifest pod by its UID; None if the node has no slices for pins.
     """
     if pods is IsolatedPods.ALL and not any(
         map(is_host_workload, state.pods)
@@ -61,8 +62,11 @@ def select_isolated_cpus(
     for uid, record in state.pods.items():
         cpus, has_started = state.grants.cpu.held_by(uid) - reserved, record.phase is not PodPhase.ADMITTED
         if get_slice is None or not is_host_workload(uid):
-            if pods is IsolatedPods.ALL or (pods is IsolatedPods.PINS_AND_EXEC and has_started):
+            if pods is IsolatedPods.ALL:
                 isolated |= cpus
+            elif pods is IsolatedPods.PINS_AND_EXEC and get_slice is not None and cpus and has_started:
+                isolated |= cpus
+                watched.append(WatchedPin(record.pod.namespaced_name, cpus, "", get_slice(uid), is_command=True))
         elif cpus and record.phase is not PodPhase.TERMINATING:
             isolated |= cpus
             if (service := systemd_service_for_pod(record.pod)) or not has_started:

@@ -119,7 +119,7 @@ def _format_command(move: Move, copies: _Copies, new_slice: str, running: _Runni
 def _format_write(unit: Unit, groups: Sequence[SettingGroup], *, is_own_slice: bool) -> str:
     """Return a command that rewrites the unit's file of copies. That survives a reboot if one of the originals does."""
     families = {group.family for group in groups}
-    # Whenever a pin has no allocation, as in an eviction, the agent reverts its slice. That spares only this directory.
+    # `systemctl revert` of the pin's slice spares only this directory.
     name = f"{'system.attached' if is_own_slice else 'system'}/{unit.name}.d/{_DROP_IN}"
     persistent, runtime = f"/etc/systemd/{name}", f"/run/systemd/{name}"
     earlier = [line for line in unit.lines if line.path in (persistent, runtime)]

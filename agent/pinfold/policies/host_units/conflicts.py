@@ -12,7 +12,7 @@ minute after its process has exited, so that it can restart.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import cache
 
@@ -36,11 +36,23 @@ class Confinement:
     cgroup: the unit's cgroup, which need not exist. It is "" for the default of all units. In the path of a template,
         "*" stands for the instance.
     setting: AFFINITY, ALLOWED_CPUS, CPUSET if no unit file has the value, or PROCESS if a process has chosen the CPUs.
+    last_cpus: those of `cpus` that host isolation has left the unit last; empty if that is unknown.
     """
 
     cgroup: str
     setting: str
     cpus: CPUSet
+    last_cpus: CPUSet = field(default_factory=CPUSet, compare=False)
+
+    @property
+    def shared_cpus(self) -> CPUSet:
+        """The CPUs that the unit keeps when all of `cpus` are exclusive. It does not return to those that it has left."""
+        return self.last_cpus or self.cpus
+
+    @property
+    def may_share(self) -> bool:
+        """False for a process outside the system's services: any user can set an affinity, and nothing starts with it again."""
+        return self.setting != PROCESS or is_system_service(self.cgroup)
 
     @property
     def subject(self) -> str:
@@ -103,19 +115,28 @@ def find_confinements(
     return tuple(sorted(found.values(), key=lambda each: (each.cgroup, each.setting, each.cpus.mask)))
 
 
+def follow_last_cpus(
+    confinements: Iterable[Confinement], earlier: Iterable[Confinement], exclusive: CPUSet
+) -> tuple[Confinement, ...]:
+    """Return the confinements with their `last_cpus` while these CPUs are exclusive."""
+    before = {each: each.last_cpus for each in earlier}
+    return tuple(replace(each, last_cpus=each.cpus - exclusive or before.get(each, CPUSet())) for each in confinements)
+
+
 def describe_conflicts(confinements: Iterable[Confinement], state: State) -> Iterator[Problem]:
     """Describe each unit or cgroup that has only exclusive CPUs, with the pods that it shares them with."""
     exclusive = None
     for each in confinements:
         exclusive = state.grants.cpu.held if exclusive is None else exclusive
         if each.cpus <= exclusive:
+            shared = format_cpus(each.shared_cpus)
             names = [
                 record.pod.namespaced_name
                 for uid, record in state.pods.items()
-                if state.grants.cpu.held_by(uid) & each.cpus
+                if state.grants.cpu.held_by(uid) & each.shared_cpus
             ]
             pods = " and ".join(f"pod {name}" for name in names)
-            message = f"CPU conflict: {each} shares exclusive {format_cpus(each.cpus)} with {pods} because it has no other CPU"
+            message = f"CPU conflict: {each} shares exclusive {shared} with {pods} because it has no other CPU"
             yield Problem(message, ProblemKind.CPU_CONFLICT, names)
 
 

@@ -2,7 +2,8 @@
 
 Both operations make systemd enable or disable the cpuset controller, and a removal also widens cpusets. The kernel then gives
 each thread all CPUs of its cgroup, including those of `isolcpus=`. Since Linux 6.2, it makes an exception for a thread that has
-requested an affinity. The agent does not run at these times, so the installer undoes this.
+requested an affinity, even if it has only requested its whole cpuset. The agent does not run at these times, so the installer
+corrects both.
 
 If a command of `pinfold exec` outlives the removal, the controller is disabled only when it ends. Before Linux 6.2, the units
 that have an affinity must then be restarted.
@@ -21,6 +22,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path, PurePosixPath
 
+from pinfold.enforcement.rules.requested_affinity import is_left_behind
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.policies.host_units.conflicts import AFFINITY, Confinement
@@ -54,7 +56,9 @@ def decide_affinity(
     default: its affinity if it has never requested one.
     lifts_cpusets: False if the change was not meant to widen any cpuset.
     """
-    if after.affinity != after.cpuset or after.affinity <= before.affinity:
+    had_whole_cpuset = lifts_cpusets and before.affinity == before.cpuset
+    needs_release = had_whole_cpuset and is_left_behind(after.affinity, after.cpuset, before.cpuset)
+    if not needs_release and (after.affinity != after.cpuset or after.affinity <= before.affinity):
         return after.affinity  # the kernel has kept the thread's request, or has not widened anything
     if configured and before.affinity == (configured & before.cpuset or before.cpuset):
         wanted = configured

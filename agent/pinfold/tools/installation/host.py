@@ -17,6 +17,7 @@ from pinfold.errors import AgentError
 from pinfold.startup.other_managers import find_agent_pids
 
 UNIT = "pinfold.service"
+BOOT_UNIT = "pinfold-boot.service"
 PLUGIN_UNIT = "pinfold-device-plugin.service"
 UNIT_DIRECTORY = "/etc/systemd/system"
 CONFIG_DIRECTORY = "/etc/pinfold"

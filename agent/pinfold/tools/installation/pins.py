@@ -16,6 +16,7 @@ from pathlib import Path, PurePosixPath
 from pinfold.checkpoints.files import FileOps, replace_file
 from pinfold.enforcement.cgroups.errors import CgroupBusyError, CgroupGoneError, NoControllerError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
+from pinfold.enforcement.cgroups.pin_slices import PERSISTENT_PROPERTIES
 from pinfold.enforcement.rules.systemd_units import exec_slice, unit_of
 from pinfold.isolation import service_drop_ins
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings
@@ -26,7 +27,7 @@ from pinfold.pins.services import PIN_MARK, drop_in_path, format_drop_in, list_p
 from pinfold.policies.pods.host_workloads import uid_of_workload_slice
 from pinfold.tools.installation.host import ONLY_THIS_UNIT, UNIT_DIRECTORY, Host, Step, deletions, read_text
 
-_PROPERTY_DIRECTORIES = ("/etc/systemd/system.control", "/run/systemd/system.control")
+_PROPERTY_DIRECTORIES = (PERSISTENT_PROPERTIES, Path("/run/systemd/system.control"))
 _NO_LIMITS = ("AllowedCPUs=", "AllowedMemoryNodes=", "CPUQuota=", "CPUWeight=", "MemoryMax=infinity")
 _RUNS_EXEC = re.compile(r"^\s*Exec\w+=.*\bpinfold\s+exec\s", re.MULTILINE)
 
@@ -42,6 +43,8 @@ def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iter
             )
             yield from deletions(slices, prune=1)
             yield from deletions([directory / f"{stem}.slice.d/50-CPUWeight.conf"], prune=2)
+    if not any((persistent := host.path(PERSISTENT_PROPERTIES)).glob("*")):  # pinfold.service creates it
+        yield from deletions([persistent])
 
 
 def add_inhibitor_checks(host: Host, state_directory: Path) -> bool:

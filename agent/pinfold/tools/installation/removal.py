@@ -26,7 +26,7 @@ from pinfold.checkpoints.store import StateLockedError
 from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
 from pinfold.config.resolve.servers import configured_sockets
 from pinfold.config.schema import Config, DevicePluginSection, ManifestsSource, PodsSourceSection
-from pinfold.daemon.enforce.host_isolation import restore_host
+from pinfold.daemon.enforce.host_isolation import build_isolator, restore_host
 from pinfold.daemon.pins.confined_units import read_confined_units
 from pinfold.daemon.release_cleanup import withdraw_pod_annotations
 from pinfold.enforcement.cgroups.errors import CgroupError
@@ -43,12 +43,13 @@ from pinfold.parts.teams.offline_return import EvictedServices, format_start_com
 from pinfold.pins.exec_cgroups import PARENT
 from pinfold.policies.host_units.conflicts import Confinement
 from pinfold.startup.foreign_state import has_kubelet_pods, is_state_foreign, read_state_or_empty
-from pinfold.support.file_types import exists, is_dir
+from pinfold.support.file_types import is_dir
 from pinfold.tools.installation import pins
 from pinfold.tools.installation.affinities import preserving_affinities, read_command_affinities
 from pinfold.tools.installation.controllers import release_controllers
 from pinfold.tools.installation.guards import lift_guards
 from pinfold.tools.installation.host import (
+    BOOT_UNIT,
     CONFIG_DIRECTORY,
     ONLY_THIS_UNIT,
     PACKAGED_UNIT,
@@ -191,7 +192,7 @@ class Removal:
             return
         config = self._with_host_paths()
         plan = restore_host(config, apply=False)
-        if plan.changes or plan.failed or exists(self._state_directory / file_names.HOST_ISOLATION):
+        if plan.changes or plan.failed or build_isolator(config).file.exists():
             yield Step("undo host isolation", lambda: _raise_failures(restore_host(config, apply=True).failed))
         if plan.failed and (hierarchy := self._open_hierarchy()) is not None:  # the original values are lost
             yield from pins.widen_host_units(self.host, hierarchy, HOST_UNITS)
@@ -288,7 +289,7 @@ class Removal:
         if self.purge:
             yield from deletions([host.path(CONFIG_DIRECTORY)])
             for directory in (UNIT_DIRECTORY, "/etc/systemd/system.control"):
-                yield from deletions(host.path(f"{directory}/{unit}.d") for unit in (UNIT, PLUGIN_UNIT))
+                yield from deletions(host.path(f"{directory}/{unit}.d") for unit in (UNIT, BOOT_UNIT, PLUGIN_UNIT))
         deleted = set[Path | None]()  # in a plan, these files still exist
         for step in environment.remove() if environment is not None else ():
             deleted.add(step.deletes)

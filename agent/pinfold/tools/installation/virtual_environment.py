@@ -16,6 +16,7 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
 from pinfold.tools.installation.host import (
+    BOOT_UNIT,
     PACKAGED_PROGRAM,
     PACKAGED_UNIT_DIRECTORY,
     PLUGIN_UNIT,
@@ -34,6 +35,7 @@ COMMAND_LINK = "/usr/local/bin/pinfold"
 # By their name below share/pinfold/systemd.
 COPIES = {
     UNIT: f"{UNIT_DIRECTORY}/{UNIT}",
+    BOOT_UNIT: f"{UNIT_DIRECTORY}/{BOOT_UNIT}",
     PLUGIN_UNIT: f"{UNIT_DIRECTORY}/{PLUGIN_UNIT}",
     "sysusers.d/pinfold.conf": "/etc/sysusers.d/pinfold.conf",
     "tmpfiles.d/pinfold.conf": "/etc/tmpfiles.d/pinfold.conf",

@@ -122,7 +122,6 @@ CHANGES = {
     "SetUnitProperties": lambda bus: bus.set_properties("db.service", []),
     "StartTransientUnit": lambda bus: bus.start_slice("db.slice", "", []),
     "ResetFailedUnit": lambda bus: bus.reset_failed("db.service"),
-    "RevertUnitFiles": lambda bus: bus.revert_unit_files("db.service"),
     "Reload": lambda bus: bus.reload(),
 }
 

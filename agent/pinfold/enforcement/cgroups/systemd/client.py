@@ -277,10 +277,6 @@ class SystemdBus:
         with suppress(NoSuchUnitError):  # a unit that is not loaded has neither
             self._call(unit, _MANAGER, "ResetFailedUnit", "s", (unit,))
 
-    def revert_unit_files(self, unit: str) -> None:
-        """Remove the drop-ins of a unit, including its persistent properties. Raises SystemdError."""
-        self._call(unit, _MANAGER, "RevertUnitFiles", "as", ([unit],))
-
     def reload(self) -> None:
         """Reload all unit files, like `systemctl daemon-reload`, and wait for completion. Raises SystemdError."""
         with preserve_oom_groups(self.root):

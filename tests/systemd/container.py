@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 CGROUPS = Path("/sys/fs/cgroup")
-BOOT_SECONDS = 300.0  # everything in it, on a busy machine
+BOOT_SECONDS = 900.0  # everything in it, beside two other containers and a virtual machine on two slow cores
 _UNIT = """\
 [Unit]
 Description=The checks of this container

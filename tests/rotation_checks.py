@@ -340,6 +340,22 @@ CHECKS = {
             "tests/node_vm/test_isolation.py",
         ),
     ),
+    "vm:neighbors": Check(
+        "14",
+        21,
+        "vm:neighbors",
+        (
+            "agent/pinfold/commands/pin/losses.py",
+            "agent/pinfold/enforcement/rules/own_affinity.py",
+            "agent/pinfold/enforcement/rules/requested_affinity.py",
+            "agent/pinfold/isolation/",
+            "agent/pinfold/tools/installation/boot.py",
+            "systemd/pinfold-boot.service",
+            "tests/node_vm/inside_neighbors.py",
+            "tests/node_vm/test_neighbors.py",
+            "tests/programs/neighbors.py",
+        ),
+    ),
     "vm:node": Check(
         "8",
         10,

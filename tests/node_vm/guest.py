@@ -125,6 +125,7 @@ def install_unit(config: str) -> list[dict[str, Any]]:
     units = JOB / "systemd"
     for source, target in (
         ("pinfold.service", "/etc/systemd/system"),
+        ("pinfold-boot.service", "/etc/systemd/system"),
         ("sysusers.d/pinfold.conf", "/etc/sysusers.d"),
         ("tmpfiles.d/pinfold.conf", "/etc/tmpfiles.d"),
     ):
@@ -138,35 +139,36 @@ def install_unit(config: str) -> list[dict[str, Any]]:
     return ran
 
 
-def find_installed_file(name: str) -> Path:
+def find_installed_file(name: str, site: Path = SITE) -> Path:
     """Return the installed file that defines a name, such as `pinfold.errors.AgentError`."""
-    return SITE.joinpath(*name.split(".")[:-1]).with_suffix(".py")
+    return site.joinpath(*name.split(".")[:-1]).with_suffix(".py")
 
 
-def set_constant(name: str, value: float) -> None:
+def set_constant(name: str, value: float, site: Path = SITE) -> None:
     """Change a constant in the installed code, given its name with that of its module."""
-    module, constant = find_installed_file(name), name.rpartition(".")[2]
+    module, constant = find_installed_file(name, site), name.rpartition(".")[2]
     text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
     assert count == 1, f"{module} no longer defines {constant}"
     module.write_text(text)
 
 
-def allow_slow_passes() -> None:
+def allow_slow_passes(site: Path = SITE) -> None:
     """On emulated CPUs, a pass of host isolation can take longer than the 2 s for which a start waits."""
-    set_constant("pinfold.daemon.enforce.host_isolation._WAIT_SECONDS", 50.0)
+    set_constant("pinfold.daemon.enforce.host_isolation._WAIT_SECONDS", 50.0, site)
 
 
-def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_program: bool = True) -> None:
+def run_steps(*boots: Sequence[Step], with_program: bool = True) -> None:
     """Run this boot's steps until one fails, and write their results, their durations and the logs to out/.
 
+    boots: the steps of each boot.
     with_program: False if a step installs pinfold.
     """
-    boot = 2 if (JOB / "out/1.json").exists() else 1
+    boot = len(list(JOB.glob("out/*.json"))) + 1
     if boot == 1 and with_program:
         install_program()
     sys.path.insert(0, str(SITE))
     seen, durations = {}, {f"boot {boot} of Linux {os.uname().release}": time.monotonic()}
-    for step in first_boot if boot == 1 else second_boot:
+    for step in boots[boot - 1]:
         if step in _CHECKS and _CHECKS[step] not in (JOB / "checks").read_text().split():
             continue
         started = time.monotonic()
@@ -182,7 +184,7 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_p
         Path("/dev/console").write_text(f"{progress}\n")
         print(progress, json.dumps(seen[step.__name__])[:2000])
     sh("journalctl", "--sync")
-    for unit in ("pinfold", "kubelet", "containerd"):
+    for unit in ("pinfold-boot", "pinfold", "kubelet", "containerd"):
         print(f"--- {unit} ---")
         print(sh("journalctl", "--boot", "--lines=300", f"--unit={unit}", "--output=short-monotonic")["said"])
     (JOB / f"out/{boot}.json").write_text(json.dumps({"seen": seen, "durations": durations}, indent=1))

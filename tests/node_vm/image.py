@@ -1,4 +1,4 @@
-"""The virtual node's root disk: Debian with systemd, container engines, Redis and a kernel, cached outside the repository.
+"""The virtual node's root disk: Debian with systemd, container engines, servers and a kernel, cached outside the repository.
 
 Units in it mount the second disk, run its `run.sh` and power off, so the node needs no network. The disk is built without
 loop devices (mmdebstrap(1), mke2fs -d).
@@ -16,12 +16,12 @@ from tests.systemd.cache import MMDEBSTRAP, OPTIONS, SUITE, kept, run
 PACKAGES = (
     *("systemd", "systemd-sysv", "udev", "dbus", "kmod", KERNEL, "initramfs-tools"),
     *("python3", "procps", "util-linux", "numactl", "runc", "crun"),
-    *("irqbalance", "redis-server", "podman", "docker.io", "busybox-static"),
+    *("irqbalance", "redis-server", "haproxy", "nginx", "podman", "docker.io", "busybox-static"),
     *(() if SUITE == "bookworm" else ("docker-cli",)),  # part of docker.io in Debian 12
 )
 # A scenario enables the services that it needs.
 _DISABLED = (
-    "irqbalance redis-server containerd docker.service docker.socket "
+    "irqbalance redis-server haproxy nginx containerd docker.service docker.socket "
     "podman.service podman.socket podman-restart podman-auto-update.service"
 )
 DISK = "6G"

@@ -17,6 +17,7 @@ from typing import Any
 from tests.node_vm.guest import CGROUP, JOB, allow_slow_passes, find_cgroups, install_unit, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
 from tests.node_vm.inside_services import UNITS, call, pinfold
+from tests.programs.neighbors import FINDER
 
 SLEEP = "ExecStart=/bin/sleep infinity"
 BOUND_THREAD = (
@@ -35,6 +36,7 @@ NEIGHBORS = {
     "session": "Slice=user.slice\nExecStart=/opt/bind 0x1 sleep infinity",
 }
 LATE = ("late-setting", "late-script", "late-numactl")  # they need an exclusive CPU, and start after the agent
+RECORD = Path("/run/pinfold/host_isolation-var-lib-pinfold")
 SCRIPT = Path("/opt/late.sh")
 TRACING = Path("/sys/kernel/tracing")
 SWITCH = re.compile(r"\[(\d+)\].* ([\d.]+): sched_switch: prev_comm=(.*) prev_pid=(\d+) ")
@@ -203,14 +205,21 @@ def unpinned() -> Any:
     sh("systemctl", "disable", "--now", *LATE)
     for name in LATE:
         (UNITS / f"{name}.service").unlink()
+    sh("systemd-run", "--unit=finder", "python3", "-S", "-c", FINDER, "8092")
+    until(lambda: len(list_threads("finder")) == 2, "the program that requests its CPUs")
     for name in PINNED:
         pinfold("unpin", name)
-    until(lambda: not Path("/var/lib/pinfold/host_isolation").exists(), "the restore")
+    until(lambda: not RECORD.exists(), "the restore")
     running = affinities(*NEIGHBORS)
     sh("systemctl", "restart", *PINNED)
-    seen = {"running": running, "affinities": affinities(*PINNED, *NEIGHBORS), "status": status()}
+    seen = {
+        "running": running,
+        **affinities("finder"),
+        "affinities": affinities(*PINNED, *NEIGHBORS),
+        "status": status(),
+    }
     until(lambda: call("look") == {} and not status()["pods"], "the end of the pins")
-    sh("systemctl", "stop", "pinfold", "team.slice", "user.slice", *PINNED, *NEIGHBORS)
+    sh("systemctl", "stop", "pinfold", "finder", "team.slice", "user.slice", *PINNED, *NEIGHBORS)
     for name in (*PINNED, *NEIGHBORS):
         (UNITS / f"{name.replace('@1', '@')}.service").unlink()
     (UNITS / "team.slice").unlink()

@@ -1,4 +1,4 @@
-"""Runs a guest script on a new virtual node, with at most one reboot."""
+"""Runs a guest script on a new virtual node, through one boot or several."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def run_scenario(
 
     script: a module of this package that calls `guest.run_steps`.
     files: files and directories that are copied to /job.
-    boots: the additional kernel arguments of the first boot, and of the second if there is one.
+    boots: the additional kernel arguments of each boot.
     guides: blocks of commands by name, which the guest reads with `guest.guide_blocks`.
     """
     job = shutil.copytree(pinfold_job, directory / "job")

@@ -114,7 +114,7 @@ def test_by_default_units_that_need_an_exclusive_cpu_still_start(everything: See
 
 def test_unpin_gives_every_thread_its_affinity_back(everything: Seen) -> None:
     seen = step(everything, "unpinned")
-    assert seen["running"] == expect_neighbors(everything, CPUSet())
+    assert (seen["running"], seen["finder"]) == (expect_neighbors(everything, CPUSet()), ["0-7"])
     assert seen["affinities"] == step(everything, "without_pins")["affinities"]
     assert "hostIsolation" not in seen["status"]
 

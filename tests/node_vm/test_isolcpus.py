@@ -5,15 +5,14 @@ The steps are in `inside_host_twin.py`, `inside_package.py` and `inside_isolcpus
 
 from __future__ import annotations
 
-import re
-import tarfile
 from pathlib import Path
 
 import pytest
 
 from release.deb import make
-from tests.node_vm.scenario import Seen, compile_for_guest, run_scenario, step
-from tests.systemd.cache import PYTHON, run
+from tests.node_vm.package import repack
+from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.systemd.cache import run
 from tests.systemd.document import guide_path, sections, select
 from tests.twin import host
 from tests.twin.compare import unexplained
@@ -38,30 +37,6 @@ def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPa
     )
     guides["queues"] = sections(guide_path("teams.md"))["1. Define the queues"]
     return run_scenario("inside_isolcpus", pinfold_job, directory, files, boots=["isolcpus=4-7"], guides=guides)
-
-
-def repack(package: Path, directory: Path) -> list[Path]:
-    """Return the package, a newer one with another default configuration, and the bytecode.
-
-    To save the guest's time, the packages are not compressed, and have the extension modules of its Python only.
-    """
-    tree, newer, bytecode = directory / "tree", directory / "newer.deb", directory / "bytecode.tar"
-    run(["dpkg-deb", "--raw-extract", str(package), str(tree)])
-    for module in list(tree.rglob("*.cpython-3*.so")):
-        if f".cpython-{PYTHON.replace('.', '')}-" not in module.name:
-            module.unlink()
-    build = ["dpkg-deb", "--build", "--root-owner-group", "-Znone", str(tree)]
-    run([*build, str(first := directory / package.name)])
-    control = tree / "DEBIAN/control"
-    control.write_text(re.sub(r"(?m)^Version: .*", r"\g<0>.1", control.read_text()))
-    with (tree / "usr/share/pinfold/config.yaml").open("a") as stream:
-        stream.write("# A new comment.\n")
-    run([*build, str(newer)])
-    compile_for_guest(tree / "usr/lib/pinfold/site-packages", "/usr/lib/pinfold/site-packages")
-    with tarfile.open(bytecode, "w") as archive:
-        for cache in tree.rglob("__pycache__"):
-            archive.add(cache, cache.relative_to(tree))
-    return [first, newer, bytecode]
 
 
 def failures(seen: Seen) -> list[Seen]:

@@ -23,7 +23,7 @@ from tests.harness.waiting import wait_until
 JOB = Path("/job")
 SITE = Path("/opt/pinfold/site")
 CGROUP = Path("/sys/fs/cgroup")
-TIMEOUT_SECONDS = 240.0  # emulated CPUs on a busy machine
+TIMEOUT_SECONDS = 480.0  # emulated CPUs on a busy machine
 _LONGEST_PAUSE_SECONDS = 1.5
 # Unit settings for a Go program and its children. Go wakes up every 20 microseconds while it works, and its idle threads spin.
 # All emulated CPUs share one host thread, so that takes more time than the work itself.

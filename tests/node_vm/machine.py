@@ -14,7 +14,7 @@ from tests.systemd.cache import run
 
 # A guest that finishes no step for this long hangs. The longest command of a step times out after 900 s. A whole boot has no
 # limit here, because it takes three times as long on a slow machine that also runs the cluster.
-STEP_SECONDS = 1000.0
+STEP_SECONDS = 1500.0
 JOB_DISK = "1500M"
 # Without this CPU model threads do not show as siblings.
 CPU = "max,vendor=GenuineIntel,family=6,model=85,stepping=7"

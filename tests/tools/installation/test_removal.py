@@ -188,3 +188,10 @@ def test_lock_of_an_unknown_process_stops_the_removal(tmp_path: Path) -> None:
     with StateStore(host.path("/var/lib/pinfold")), pytest.raises(StateLockedError):
         remove(host)
     assert host.files().keys() >= {*PINS, *NODE}
+
+
+def test_the_directory_that_the_unit_has_created_is_deleted_without_a_reload(tmp_path: Path) -> None:
+    """A reload can revoke the devices of running containers."""
+    directory = (host := host_with(tmp_path)).path("/etc/systemd/system.control")
+    directory.mkdir(parents=True)
+    assert (remove(host).changes, directory.exists()) == ([f"delete {directory}"], False)

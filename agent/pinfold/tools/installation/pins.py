@@ -43,8 +43,6 @@ def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iter
             )
             yield from deletions(slices, prune=1)
             yield from deletions([directory / f"{stem}.slice.d/50-CPUWeight.conf"], prune=2)
-    if not any((persistent := host.path(PERSISTENT_PROPERTIES)).glob("*")):  # pinfold.service creates it
-        yield from deletions([persistent])
 
 
 def add_inhibitor_checks(host: Host, state_directory: Path) -> bool:

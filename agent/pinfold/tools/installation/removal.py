@@ -31,6 +31,7 @@ from pinfold.daemon.pins.confined_units import read_confined_units
 from pinfold.daemon.release_cleanup import withdraw_pod_annotations
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from pinfold.enforcement.cgroups.pin_slices import PERSISTENT_PROPERTIES
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.enforcement.rules.systemd_units import exec_slice
 from pinfold.errors import AgentError
@@ -279,6 +280,8 @@ class Removal:
         if directory == self.host.path(_DEFAULT_STATE) or not any(self.host.path(_DEFAULT_STATE).glob("*")):
             yield from deletions([self.host.path(_DEFAULT_STATE)])
         yield from deletions(map(self.host.path, _RUNTIME_DIRECTORIES))
+        if not any((properties := self.host.path(PERSISTENT_PROPERTIES)).glob("*")):  # pinfold.service creates it
+            yield from deletions([properties])
 
     def _is_in_runtime_directory(self, path: Path) -> bool:
         return path.is_relative_to(self.host.path(_RUNTIME_DIRECTORIES[0]))

@@ -10,7 +10,7 @@ A test joins a check with `pytest.mark.exhaustive(NAME)`. A run has:
   later commit.
 
 A check of the last two kinds is postponed if the platform cannot run it, or if the run's estimate would exceed LIMIT_MINUTES.
-It runs with its group at the latest, so within 14 full runs. A machine that keeps no record, as on GitHub, runs it only then.
+It runs with its group at the latest, so within 15 full runs. A machine that keeps no record, as on GitHub, runs it only then.
 The limit does not apply to what PINFOLD_ROTATION names.
 
 The stages share two cores (`estimate_minutes`), so a group has either cluster checks or virtual machines. Not every group has
@@ -39,7 +39,7 @@ from tests.systemd.cache import REPOSITORY, cache_directory
 
 VARIABLE = "PINFOLD_ROTATION"
 BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
-GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14")
+GROUPS = ("1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
 LIMIT_MINUTES = 55  # for a full run on two cores of a 2 GHz Xeon without KVM
 

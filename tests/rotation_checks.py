@@ -33,7 +33,7 @@ DEVICE_PLUGIN = (
     "tests/e2e/test_devices.py",
 )
 # A group has either cluster checks or virtual machines, because both at once delay the other stages (`estimate_minutes`).
-# Most of the stage `vm:kubelet` always runs. The check of that name adds steps to it.
+# A part of the stage `vm:kubelet` always runs. The check of that name adds steps to it, as others do.
 CHECKS = {
     "chart-upgrade": Check(
         "1",
@@ -317,10 +317,22 @@ CHECKS = {
             "agent/pinfold/tools/migration/timing.py",
             "docs/guides/migration.md",
             "tests/node_vm/inside_kubelet.py",
-            "tests/node_vm/inside_twin.py",
             "tests/node_vm/test_kubelet.py",
         ),
         runs_on_oldest=False,
+    ),
+    "vm:twin": Check(
+        "15",
+        24,
+        "vm:kubelet",
+        (
+            "agent/pinfold/enforcement/",
+            "agent/pinfold/tools/installation/",
+            "charts/pinfold/templates/_pods.tpl",
+            "tests/node_vm/daemonset.py",
+            "tests/node_vm/inside_twin.py",
+            "tests/twin/",
+        ),
     ),
     "vm:isolation": Check(
         "8",

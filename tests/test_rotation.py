@@ -276,7 +276,7 @@ def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
 def test_misspelled_group_is_rejected():
     with pytest.raises(
         RotationError,
-        match="no such group or check: 0; choose from: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, all, none, ",
+        match="no such group or check: 0; choose from: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, all, none, ",
     ):
         parse("1,0")
 

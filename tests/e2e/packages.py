@@ -124,6 +124,7 @@ PLATFORMS = {
     "12": Platform(LINUX_7, "1.34.3", CONTAINERD_2, RUNC_1_4),
     "13": Platform(LINUX_7, "1.34.3", CONTAINERD_2, RUNC_1_4),
     "14": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
+    "15": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
 }
 PLATFORM = PLATFORMS[rotation.current_group()]
 KUBERNETES_BIN = Path(os.environ["KUBERNETES_BIN"]).absolute() if os.environ.get("KUBERNETES_BIN") else None

@@ -31,14 +31,14 @@ _LONGEST_PAUSE_SECONDS = 1.5
 QUIET_GO = "CPUAffinity=0\nTimerSlackNSec=10ms"
 
 Step = Callable[[], Any]
-_CHECKS: dict[Step, str] = {}
+_CHECKS: dict[Step, set[str]] = {}
 
 
-def exhaustive(check: str) -> Callable[[Step], Step]:
-    """Run a step only with this check of the rotation. Its tests need the same mark. Only its check may depend on it."""
+def exhaustive(*checks: str) -> Callable[[Step], Step]:
+    """Run a step only with one of these checks of the rotation. Its tests need such a mark. No other check may depend on it."""
 
     def register(step: Step) -> Step:
-        _CHECKS[step] = check
+        _CHECKS[step] = set(checks)
         return step
 
     return register
@@ -169,7 +169,7 @@ def run_steps(*boots: Sequence[Step], with_program: bool = True) -> None:
     sys.path.insert(0, str(SITE))
     seen, durations = {}, {f"boot {boot} of Linux {os.uname().release}": time.monotonic()}
     for step in boots[boot - 1]:
-        if step in _CHECKS and _CHECKS[step] not in (JOB / "checks").read_text().split():
+        if step in _CHECKS and _CHECKS[step].isdisjoint((JOB / "checks").read_text().split()):
             continue
         started = time.monotonic()
         try:

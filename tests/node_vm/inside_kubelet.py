@@ -374,6 +374,7 @@ def host_cpus() -> dict[str, Any]:
     }
 
 
+@exhaustive("vm:twin")
 def daemonset() -> Any:
     """Replace the systemd unit with the chart's agent pod, start a workload, release the node, and restore the unit."""
     seen = {"before": running(), "host before": host_cpus()}
@@ -465,6 +466,7 @@ def migrate() -> Any:
     return {"running": migrated, "after the deletion": now, **properties("pinfold", "UnitFileState")}
 
 
+@exhaustive("vm:twin")
 def crun() -> Any:
     """Run new pods with the crun runtime, then enlarge the shared pool, and release the node."""
     config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.node_vm import device_hook
-from tests.node_vm.guest import JOB, properties, sh, status, until
+from tests.node_vm.guest import JOB, exhaustive, properties, sh, status, until
 from tests.node_vm.inside_kubelet import (
     FILES,
     MANIFESTS,
@@ -248,6 +248,7 @@ def run_agent_events(*, has_pinfold: bool) -> Snapshots:
     return seen
 
 
+@exhaustive("vm:twin", "real-pages", "page-cache", "vm:programs", "slices", "ways-out")  # their steps use its node
 def twin_kubelet() -> Any:
     shutil.rmtree("/run/systemd/system/pinfold.service.d", ignore_errors=True)
     run("systemctl", "stop", "kubelet")
@@ -260,6 +261,7 @@ def twin_kubelet() -> Any:
     return run_pod_events(has_pinfold=False) | {"shape": run_shape()} | run_agent_events(has_pinfold=False)
 
 
+@exhaustive("vm:twin")
 def twin_pinfold() -> Any:
     reset_node_for_pinfold()
     start_pod("burstable")

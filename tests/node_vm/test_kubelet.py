@@ -214,6 +214,7 @@ def test_containers_start_on_their_previous_cpus_after_a_reboot(everything: Seen
     assert (seen["released"], seen["unpinned"]) == (0, 0)
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_unprivileged_agent_pod_replaces_the_systemd_unit_and_pins_containers(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert "\nCapEff:\t0000000000800002\n" in seen["agent"]
@@ -224,22 +225,26 @@ def test_unprivileged_agent_pod_replaces_the_systemd_unit_and_pins_containers(ev
     assert (seen["problems"], seen["weight"]) == ([], 39)
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_cpusets_and_quotas_set_by_the_agent_pod_survive_a_daemon_reload(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert seen["daemon-reload"] == seen["running"]
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_agent_pod_can_release_the_node(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert seen["release"]["code"] == 0
     assert {(each["cpus"], each["mems"]) for each in seen["released"].values()} == {("0-7", "0-1")}
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_agent_pod_moves_the_threads_of_another_user_and_keeps_their_bindings(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert (seen["released threads"], seen["resumed threads"]) == (["0-7", "3"], ["2-3", "3"])
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_agent_pod_applies_and_reverts_host_isolation(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     interrupt = CPUSet.parse(seen["host before"]["interrupt"]) & CPUSet.parse(SHARED_POOL)
@@ -248,6 +253,7 @@ def test_agent_pod_applies_and_reverts_host_isolation(everything: Seen) -> None:
     assert seen["released host"] == seen["host before"]
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_agent_pod_measures_interference(everything: Seen) -> None:
     reading = step(everything, "daemonset")["interference"][0]
     assert reading["cpus"] == "2-3"
@@ -294,6 +300,7 @@ def test_memory_page_migration_blocks_neither_systemd_nor_the_agent_loop(everyth
     assert max(waiting["systemd"], waiting["loop"]) <= 1
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
     seen = step(everything, "crun")
     assert seen["cgroup"].endswith(".scope/container")
@@ -306,6 +313,7 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
     )
 
 
+@pytest.mark.exhaustive("vm:twin")
 @pytest.mark.parametrize("event", [*AGENT_STEPS, "daemon-reload", "resize"])
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
@@ -315,12 +323,14 @@ def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str)
     assert unexplained(event, kubelet, pinfold, allowed) == []
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_generated_pod_in_pod_scope_keeps_its_cpu_time_and_memory(everything: Seen) -> None:
     kubelet, pinfold = (step(everything, side)["shape"] for side in ("twin_kubelet", "twin_pinfold"))
     assert compare_allowances(SHAPE, kubelet, pinfold) == []
     assert 1000 * (count_cpus(pinfold["shape/sandbox"]) - count_cpus(pinfold["shape/main"])) == remainder_millis(SHAPE)
 
 
+@pytest.mark.exhaustive("vm:twin")
 @pytest.mark.parametrize("event", AGENT_STEPS)
 def test_agent_changes_only_cpusets_and_quotas(everything: Seen, event: str) -> None:
     seen = step(everything, "twin_pinfold")
@@ -333,6 +343,7 @@ def test_agent_changes_only_cpusets_and_quotas(everything: Seen, event: str) -> 
     assert {each["memory.oom.group"] for each in containers.values()} == {"1"}
 
 
+@pytest.mark.exhaustive("vm:twin")
 @pytest.mark.parametrize("event", RELEASED)
 def test_released_containers_have_all_cpus_and_their_quota(everything: Seen, event: str) -> None:
     """The comparison with the kubelet allows any cpuset after these events."""
@@ -342,16 +353,19 @@ def test_released_containers_have_all_cpus_and_their_quota(everything: Seen, eve
     assert seen["guaranteed/exclusive"]["cpu.max"] == "100000 100000"
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_daemon_reload_by_pinfold_keeps_the_oom_group(everything: Seen) -> None:
     seen = step(everything, "twin_pinfold")
     assert "reload systemd" in seen["output"]["purge"]["said"]
     assert {each["memory.oom.group"] for each in seen["purge"].values() if "device" in each} == {"1"}
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_release_without_an_agent_leaves_no_pod_to_restart(everything: Seen) -> None:
     assert "warning" not in step(everything, "twin_pinfold")["output"]["release"]["said"]
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_no_drop_in_outlives_its_container(everything: Seen) -> None:
     assert step(everything, "twin_pinfold")["orphans"] == []
 
@@ -361,6 +375,7 @@ def test_agent_logs_no_traceback(everything: Seen) -> None:
     assert "Traceback" not in everything["logs"]
 
 
+@pytest.mark.exhaustive("vm:twin")
 def test_oom_killer_spares_the_pod_of_the_chart(everything: Seen) -> None:
     assert step(everything, "daemonset")["oom_score_adj"] == -997
 

@@ -275,7 +275,7 @@ def test_conversion_keeps_pod_level_allocations_only_for_a_kubelet_that_restores
 def test_export_undoes_host_isolation(tmp_path, capsys):
     options, host = create_node_to_migrate(tmp_path), ScriptedHost(tmp_path / "host")
     run(capsys, "import", "--apply", *options)
-    for name in ("proc/irq", "proc/sys", "sys/devices/virtual"):
+    for name in ("proc/irq", "proc/sys", "sys/devices/virtual", "run/pinfold"):
         (tmp_path / "node" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "node" / name).symlink_to(host.root / name)
     before, host.state = host.values(), tmp_path / "state"

@@ -47,7 +47,8 @@ def confined(host):
         pytest.param(["0-7", *"01234567"], [], id="a worker for each CPU"),
         pytest.param(["0-7", *"014567"], [], id="workers that started under host isolation"),
         pytest.param([*["0-7"] * 6, *"013"], [], id="nginx, which started with three CPUs"),
-        pytest.param([*["0-7"] * 7, *"67"], ["6", "7"], id="two bound processes among many"),
+        pytest.param([*["0-7"] * 4, "3", *["0-7"] * 3, "7"], [], id="nginx, which started without the first CPU"),
+        pytest.param([*["0-7"] * 7, *"56"], ["5", "6"], id="two bound processes among many"),
         pytest.param(["0-7", *"05"], ["0", "5"], id="two processes that are bound on purpose"),
     ],
 )

@@ -51,6 +51,9 @@ def is_worker_pool(processes: CgroupProcesses, inherited: CPUSet, online: CPUSet
     affinities = set(processes.own.values())
     if len(affinities) < 2 or any(len(each) > _CPUS_PER_WORKER for each in affinities):
         return False
+    workers = dict(zip(sorted(processes.affinities)[1:], online, strict=False))  # nginx starts them in this order
+    if len(workers) == len(online) and all(list(cpus) == [workers.get(pid)] for pid, cpus in processes.own.items()):
+        return True
     used = union(affinities)
     has_worker_for_each_cpu = len(processes.affinities) > len(online)
     return min(inherited) in used and (has_worker_for_each_cpu or not is_narrow(used & inherited, inherited))

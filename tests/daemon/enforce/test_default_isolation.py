@@ -174,13 +174,13 @@ def test_a_manifest_pod_counts_while_a_command_runs_under_the_installed_unit(nod
     assert node.describe("db.service") == ["Other services: keep CPUs 0-1,4-7"]
 
 
-def reboot(node):
+def reboot(node, failed=()):
     """Make the pass of pinfold-boot.service on the rebooted host, and return the CPUs of system.slice."""
     node.kill()
     node.host.reboot()
     shutil.copytree(node.host.state, node.directory, dirs_exist_ok=True)  # they are one directory on a real host
     overrides = {"state.directory": str(node.directory), "enforcement.cgroupRoot": str(node.host.cgroups)}
-    isolate_saved_pins(load(node.folder / "config.yaml", overrides).config)
+    assert set(failed) <= isolate_saved_pins(load(node.folder / "config.yaml", overrides).config).keys()
     return (node.host.cgroups / "system.slice/cpuset.cpus").read_text().strip()
 
 
@@ -193,6 +193,14 @@ def test_in_a_boot_services_leave_the_pins_that_will_start(node):
     node.manager.record_container_start("job", "app")
     (node.folder / "manifests/pin-old.yaml").unlink()  # the agent does not see this any more
     assert reboot(node) == str(ALL - pinned)
+
+
+def test_a_boot_names_the_cgroup_that_it_cannot_restrict(node):
+    node.pin("db.service", 2)
+    node.settled()
+    node.host.cgroup("machine.slice")
+    node.host.put("sys/fs/cgroup/machine.slice/cpuset.cpus", "damaged")
+    assert reboot(node, failed=["cgroup machine.slice"])
 
 
 def test_in_a_boot_a_program_finds_the_exclusive_cpu_to_which_it_binds_itself(node):

@@ -21,14 +21,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.mode import Mode
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.node_rules import NodeRules
 from pinfold.daemon.decide.rules import read_boot_id
-from pinfold.daemon.decide.state import Snapshot
 from pinfold.enforcement.rules.systemd_units import is_pod_unit
 from pinfold.errors import AgentError
 from pinfold.isolation.host_record import HostRecordFile
@@ -62,6 +61,9 @@ from pinfold.policies.host_units.conflicts import ALLOWED_CPUS, Confinement, par
 from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.process.worker import Worker
+
+if TYPE_CHECKING:  # the boot waits for this module's imports, and this one would add half
+    from pinfold.daemon.decide.state import Snapshot
 
 _log = logging.getLogger("pinfold")
 _WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation
@@ -110,7 +112,7 @@ def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
         if time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
-    return HostRestoreResult(_encode_changed_settings(result), _collect_failure_messages(result, error))
+    return HostRestoreResult(_encode_changed_settings(result), collect_failure_messages(result, error))
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +236,7 @@ class HostIsolation:
                 return {
                     "host isolation": "timed out while restoring the host settings; the restore continues in the background"
                 }
-            return _collect_failure_messages(self._report.result, self._report.ban_error)
+            return collect_failure_messages(self._report.result, self._report.ban_error)
 
     def status(self) -> HostIsolationEntry | None:
         """Return the isolation status of the host's services, IRQs and workqueues, or None if host isolation is disabled."""
@@ -491,7 +493,8 @@ def _encode_changed_settings(result: IsolationResult) -> list[dict[str, str]]:
     return [{"setting": str(each.setting), "cpus": str(each.cpus or each.setting.inherited)} for each in result.written]
 
 
-def _collect_failure_messages(result: IsolationResult, ban_error: AgentError | None) -> dict[str, str]:
+def collect_failure_messages(result: IsolationResult, ban_error: AgentError | None = None) -> dict[str, str]:
+    """Return the message and the hint of each failure of a pass, by its subject."""
     errors: dict[str, AgentError | None] = {RECORD: result.record_error, IRQBALANCE: ban_error}
     for found in result.parts.values():
         errors |= found.failed

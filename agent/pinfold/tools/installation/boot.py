@@ -6,6 +6,7 @@ would write, and saves the original values for it. No agent runs that early, so 
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from pinfold.checkpoints.mode import ModeFile
 from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import build_rules, read_machine
-from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator
+from pinfold.daemon.enforce.host_isolation import HostIsolation, build_isolator, collect_failure_messages
 from pinfold.enforcement.rules.systemd_units import exec_slice
 from pinfold.isolation.rules.cpus import workload_cgroups
 from pinfold.isolation.rules.targets import IsolationTarget
@@ -28,18 +29,21 @@ _SYSTEMD_SECONDS = 5.0
 
 
 def isolate_before_services() -> int:
-    """Isolate the host of the installed agent, and return the exit status. The agent reports what has failed."""
+    """Isolate the host of the installed agent, and return the exit status."""
     config, is_valid = read_config(find_config_file(Host()), {})
-    if is_valid:
-        isolate_saved_pins(config)
-    return 0 if is_valid else 2
+    if not is_valid:  # the agent names the error
+        return 2
+    failures = isolate_saved_pins(config)
+    for subject, message in failures.items():
+        print(f"not isolated: {subject}: {message}", file=sys.stderr)
+    return 3 if failures else 0
 
 
-def isolate_saved_pins(config: Config) -> None:
-    """Keep the host's services off the CPUs of the saved pins. A Kubernetes node does not change. Raises AgentError."""
+def isolate_saved_pins(config: Config) -> dict[str, str]:
+    """Keep the host's services off the CPUs of the saved pins, and return the failures. Raises AgentError."""
     section, manifests = config.enforcement, config.sources.manifests
     if config.sources.has_kubelet_source or manifests is None or not section.enforces:
-        return
+        return {}
     directory, parent = Path(config.state.directory), parse_parent_cgroup_path(section.parent)
     state = read_state(directory)
     pods = {
@@ -57,4 +61,5 @@ def isolate_saved_pins(config: Config) -> None:
     result = isolator.apply(due, only=IsolationTarget.SERVICES)
     if any(part.pending for part in result.parts.values()):  # a unit file is a link that leads nowhere
         isolator.units.wait_for_systemd(_SYSTEMD_SECONDS)
-        isolator.apply(due, only=IsolationTarget.SERVICES)
+        result = isolator.apply(due, only=IsolationTarget.SERVICES)
+    return collect_failure_messages(result)

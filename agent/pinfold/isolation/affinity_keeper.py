@@ -82,7 +82,7 @@ class AffinityKeeper:
                     errors.append(LostAffinityError(text))
             if failures := self._set_affinities(name, wanted, now.allowed):
                 errors += failures
-                self._requested[name] = earlier.get(name, requested)  # the next call tries again
+                self._requested[name] = earlier.get(name, requested)  # the next call can still restore a binding
         return errors[:1]
 
     def _set_affinities(self, cgroup: str, wanted: Mapping[int, CPUSet], allowed: CPUSet) -> list[LostAffinityError]:

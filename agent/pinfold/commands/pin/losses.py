@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from pinfold.commands.pin.clients import HostClients
 from pinfold.enforcement.rules.requested_affinity import CgroupAffinities
+from pinfold.enforcement.rules.thread_affinity import CpusetChange, find_lost_bindings
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.text.plurals import format_cpus
 from pinfold.policies.host_units.conflicts import PROCESS, Confinement
@@ -54,9 +55,11 @@ def describe_moved_threads(chosen: ChosenCPUs, slice_name: str, cpus: CPUSet) ->
 
 def _describe_bound_threads(chosen: ChosenCPUs, cgroup: str, lost: CPUSet) -> Iterator[str]:
     allowed, threads = chosen.threads[cgroup].allowed, chosen.threads[cgroup].threads
-    settings = [each.cpus for each in chosen.units if each.concerns(cgroup)]
-    unbound = {cpus & allowed for cpus in (allowed, chosen.inherited, *settings)}
-    bound = {thread: cpus & lost for thread, cpus in sorted(threads.items()) if cpus & lost and cpus not in unbound}
+    configured = {each.cpus & allowed for each in chosen.units if each.concerns(cgroup)}  # these have their own line
+    change, bound = CpusetChange(before=allowed, after=allowed - lost, exclusive_before=allowed), {}
+    for thread, cpus in sorted(threads.items()):
+        if cpus not in configured and (found := find_lost_bindings(change, {cpus: 1}, CPUSet(), chosen.inherited)):
+            bound[thread] = found.cpus
     if bound:
         unit = Confinement(cgroup, PROCESS, union(bound.values()))
         names = f"{'thread' if len(bound) == 1 else 'threads'} {', '.join(map(str, bound))}"

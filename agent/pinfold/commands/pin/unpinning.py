@@ -17,6 +17,7 @@ from pinfold.commands.pin.manifest import (
     resolve_manifest_path,
 )
 from pinfold.daemon.control.client import AgentNotRunningError
+from pinfold.enforcement.cgroups.pin_slices import PERSISTENT_PROPERTIES
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, SystemdError
 from pinfold.errors import AgentError, BadInputError
 from pinfold.pins import services, stop_guards
@@ -94,7 +95,8 @@ def _remove_drop_in(clients: HostClients, pod: str, drop_in: Path, undo: ExitSta
     if is_listening:
         clients.systemd.reload()
         if slice_name and not _is_admitted(clients, pod, default=has_manifest):
-            services.remove_slice_limits(clients.systemd, slice_name, clients.units.with_name("system.control"))
+            properties = clients.units.with_name(PERSISTENT_PROPERTIES.name)
+            services.remove_slice_limits(clients.systemd, slice_name, properties)
 
 
 def _try_reload(systemd: SystemdBus) -> None:

@@ -291,7 +291,7 @@ class Removal:
         host, environment = self.host, find_environment(self.host)
         if self.purge:
             yield from deletions([host.path(CONFIG_DIRECTORY)])
-            for directory in (UNIT_DIRECTORY, "/etc/systemd/system.control"):
+            for directory in (UNIT_DIRECTORY, PERSISTENT_PROPERTIES):
                 yield from deletions(host.path(f"{directory}/{unit}.d") for unit in (UNIT, BOOT_UNIT, PLUGIN_UNIT))
         deleted = set[Path | None]()  # in a plan, these files still exist
         for step in environment.remove() if environment is not None else ():

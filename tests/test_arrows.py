@@ -30,7 +30,6 @@ PURE_PATHS = (
     *("topology/discovery.py", "topology/hardware.py", "topology/machine.py", "pods/desired.py", "pods/lint/"),
     *(
         "checkpoints/repair/",
-        "explain/snapshot.py",
         "explain/snapshot_encoding.py",
         "occupancy/annotations/",
         "occupancy/cluster/",

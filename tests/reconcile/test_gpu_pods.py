@@ -29,6 +29,7 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.steps import lost_allocations, reconciliation, resizes
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
+from tests.harness.snapshots import snapshot_of
 from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
 from tests.reconcile.gpu_server import EIGHT, EIGHT_NODES, SMALL, TWO_NODES, Server
@@ -393,7 +394,10 @@ def test_explain_warns_of_memory_on_a_numa_node_without_cpus():
     memory = {**plain.machine.numa_memory, 1: {"memory": 64 * GIB}}
     managers = start(replace(plain.machine, numa_memory=memory), plain.config)
     pods = [named("small", guaranteed("1", "1Gi")), named("large", guaranteed("1", "20Gi"))]
-    results = explain_each(managers, capacity("cpu=8 memory=70Gi"), State(EPOCH, grants=fresh(managers)), pods)
+    results = explain_each(
+        snapshot_of(managers, capacity("cpu=8 memory=70Gi"), State(EPOCH, grants=fresh(managers))),
+        map(DesiredPod, pods),
+    )
     assert ["NUMA node 1, which has no CPUs" in result.text for result in results] == [False, True]
 
 

@@ -21,6 +21,7 @@ from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 
 AMOUNTS = {"cpu": Quantity.of(7), "memory": Quantity.parse("16Gi")}
@@ -35,7 +36,7 @@ def state_after_reconcile(managers: Managers, state: State | None, *wanted: Desi
 
 def explain_edit(managers: Managers, state: State, wanted: DesiredPod, *, paused: bool = False) -> Explanation:
     wanted = replace(wanted, pod=replace(wanted.pod, uid=""), source="manifests")  # as in a manifest file
-    (found,) = explain_each(managers, CAPACITY, state, [wanted], is_paused=paused)
+    (found,) = explain_each(snapshot_of(managers, CAPACITY, state, is_paused=paused), [wanted])
     return found
 
 

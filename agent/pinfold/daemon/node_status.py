@@ -122,6 +122,8 @@ class NodeStatus:
             rejected=manager.rejected,
             waiting=self._waiting,
             queue_label=manager.rules.options.queue_label,
+            read_hugepages=manager.rules.options.free_hugepages,
+            root=manager.rules.options.root,
             paused=manager.mode is not Mode.RUNNING,
             released=manager.mode is Mode.RELEASED,
             devices=manager.devices,

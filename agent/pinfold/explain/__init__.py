@@ -3,8 +3,9 @@
 The answers come from trial admissions on a copy of the node, with the same code that admits pods. Nothing here changes an
 allocation. `pinfold explain` shows the answers, and so do the status and the kubectl plugin.
 
-Start in rules/dry_run.py. rules/ computes the answers, and display/ renders them as text and JSON. snapshot_encoding.py
-encodes the node, so that a command can try manifests in its own process.
+Start in rules/dry_run.py. rules/ computes the answers, and display/ renders them as text and JSON. Every interface passes
+the node as one value (rules/snapshot.py). snapshot_encoding.py encodes it, so that a command can try manifests in its
+own process.
 
 | to change | edit |
 | --- | --- |

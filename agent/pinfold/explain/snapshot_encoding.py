@@ -1,4 +1,4 @@
-"""Sends an agent's admission snapshot to `pinfold explain`, which then does the work in its own process."""
+"""Sends an agent's snapshot to `pinfold explain`, which then does the work in its own process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from pinfold.checkpoints.formats import state as state_format
-from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
@@ -27,7 +27,7 @@ from pinfold.reconcile.observation import RejectedPod
 from pinfold.support.parsing.fields import Field
 
 
-def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
+def encode_snapshot(node: NodeSnapshot) -> dict[str, Any]:
     """Encode a snapshot as JSON values. The format is internal: only the same version of pinfold decodes it."""
     machine, devices = node.managers.machine, node.devices
     return {
@@ -68,8 +68,8 @@ def _decode_claims(devices: Iterable[tuple[str, str, int | None, list[str]]], re
     return PodClaims(tuple(claimed), frozenset(resources))
 
 
-def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
-    """Decode the output of `encode_snapshot`."""
+def decode_snapshot(fields: JSONObject) -> NodeSnapshot:
+    """Decode the output of `encode_snapshot`. Only the agent can explain a pod in a queue, or one with `near=`."""
     root, devices, hugepages = Field(fields), fields["devices"], fields["hugepages"]
     machine = replace(
         decode_machine(fields["machine"]),
@@ -82,13 +82,13 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
         removes_pod_quotas=fields["removesPodQuotas"],
     )
     amounts = decode_resources(root["capacity"]), decode_resources(root["allocatable"])
-    return AdmissionSnapshot(
-        start(machine, config),
-        NodeCapacity(*amounts, has_kubelet=fields["hasKubelet"]),
-        state_format.decode(fields["state"].encode()),
-        hugepages and FreeHugepages(FreeHugepagesRule(hugepages[0]), dict(hugepages[1])),
-        fields["paused"],
-        NodeDevices(
+    return NodeSnapshot(
+        managers=start(machine, config),
+        capacity=NodeCapacity(*amounts, has_kubelet=fields["hasKubelet"]),
+        state=state_format.decode(fields["state"].encode()),
+        hugepages=hugepages and FreeHugepages(FreeHugepagesRule(hugepages[0]), dict(hugepages[1])),
+        is_paused=fields["paused"],
+        devices=NodeDevices(
             pods={uid: each.mapping(decode_device_nodes) for uid, each in root["devices"]["pods"].entries()},
             allocatable=None
             if devices["allocatable"] is None
@@ -99,6 +99,8 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             claims={uid: _decode_claims(*fields) for uid, fields in devices["claims"].items()},
             **devices["plain"],
         ),
-        fields["queueLabel"],
-        tuple(RejectedPod(decode_stored_pod(pod), reason, message) for pod, reason, message in fields["rejected"]),
+        queue_label=fields["queueLabel"],
+        rejected=tuple(RejectedPod(decode_stored_pod(pod), *why) for pod, *why in fields["rejected"]),
+        queues=None,
+        locate_device=lambda desired: desired,
     )

@@ -494,16 +494,14 @@ def _decode_requested_pods(view: NodeView, manifest: bytes) -> tuple[Sequence[De
 
     Raises AgentError if a Pod is invalid, or if such a workload leaves nothing to explain.
     """
-    found = decode_manifests(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
-    if found.problems:
-        raise found.problems[0]
-    if not found.passed_over:
-        return found.pods, []
     described: Sequence[DesiredPod | PodTemplate]
     try:
         decoded = decode_templates(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
         described, errors = decoded.templates, decoded.errors
     except ManifestError as error:
+        found = decode_manifests(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
+        if found.problems:
+            raise found.problems[0] from None
         described, errors = found.pods, [error]
     if errors and not described:
         raise errors[0]
@@ -525,14 +523,4 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest) -> list[
         raise _TooManyManifestsError(
             f"the manifest has too many pods: {len(described)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
         )
-    queues = view.preview_queues(view)
-    explanations = explain_each(
-        view.query_managers,
-        view.capacity,
-        view.state,
-        described,
-        devices=view.devices,
-        queues=queues,
-        rejected=view.rejected.values(),
-    )
-    return [with_warnings(explanation, warnings) for explanation in explanations]
+    return [with_warnings(explanation, warnings) for explanation in explain_each(view.take_snapshot(), described)]

@@ -8,11 +8,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from pathlib import Path
 
 from pinfold.checkpoints.formats.evictions import encode_eviction
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
 from pinfold.explain.rules.queue_finding import QueuePreview
+from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.eviction import Eviction, StopEffect
 from pinfold.model.occupancy import BoundPod, PendingPod
@@ -24,7 +27,9 @@ from pinfold.model.status_keys import Status
 from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.occupancy.rules.report import OccupancyMaker
 from pinfold.occupancy.rules.values import Occupancy
+from pinfold.pods.device_locality import locate_device
 from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.memorymanager.missing_memory import Pool
 from pinfold.policies.memorymanager.widened import add_marks
 from pinfold.policies.node_fit import NodeCapacity
@@ -60,17 +65,14 @@ class NodeView(AgentRuntimeStatus):
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
     queue_label: str = QUEUE_LABEL
+    read_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the kernel's counts change without a new view
+    root: Path = Path("/")  # contains the sys/ in which devices are looked up
     preview: NodeView | None = field(default=None, compare=False)  # see `pinfold.daemon.publish.preview`
 
     @property
     def with_preview(self) -> NodeView:
         """The view for `status` and `explain`. If the agent only observes, it has allocations that are not in force."""
         return self.preview or self
-
-    @property
-    def query_managers(self) -> Managers:
-        """The managers for a query's searches, which end when its client has gone."""
-        return replace(self.managers, before_trial=pause_or_stop)
 
     @property
     def advised_rejections(self) -> Mapping[str, RejectedPod]:
@@ -123,6 +125,24 @@ class NodeView(AgentRuntimeStatus):
         status = encode_status(add_marks(state, self.widened), self.managers, agent, facts, measured, pods=pods)
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 
+    def take_snapshot(self, *, asks_queues: bool = True) -> NodeSnapshot:
+        """Return the node as a new pod would find it. Every explanation of the agent starts here.
+
+        asks_queues: whether to read the queues, which may wait for an accountant.
+        """
+        return NodeSnapshot(
+            managers=replace(self.managers, before_trial=pause_or_stop),  # a search ends when its client has gone
+            capacity=self.capacity,
+            state=self.state,
+            hugepages=self.read_hugepages(),
+            is_paused=self.paused,
+            devices=self.devices,
+            rejected=tuple(rejection for rejection in self.rejected.values() if rejection.claims_room),
+            queue_label=self.queue_label,
+            queues=self.preview_queues(self) if asks_queues else None,
+            locate_device=partial(locate_device, root=self.root),
+        )
+
     def explain(self, pod: Pod) -> Explanation:
         """Explain why a pod was admitted or rejected."""
         notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
@@ -134,16 +154,12 @@ class NodeView(AgentRuntimeStatus):
             if lowered := describe_lowered_limits(self.state.pods[pod.uid].pod, exclusive):
                 notes += (f"CPU quotas are lowered, to share the pod's limit: {lowered}",)
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
+        node = self.take_snapshot(asks_queues=pod.uid not in self.state.pods or name in self.rejected)
+        state = add_marks(self.state if self.waiting is None else self.waiting.shown_state, self.widened)
         found = explain(
-            self.query_managers,
-            self.capacity,
-            add_marks(self.state if self.waiting is None else self.waiting.shown_state, self.widened),
+            replace(node, state=state),
             pod,
-            self.devices,
-            is_paused=self.paused and pod.uid in self.state.pods,
             enforcement=(*notes, *misaligned, *stops),
-            queues=None if pod.uid in self.state.pods and name not in self.rejected else self.preview_queues(self),
-            rejected=self.rejected.values(),
             is_held=pod.uid in self.held,
             rejection=self.rejected.get(name),
         )

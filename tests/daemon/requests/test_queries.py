@@ -12,7 +12,7 @@ import pytest
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.control.client import ControlClient, ControlSocketError, RemoteError
 from pinfold.daemon.control.server import Caller, ControlServer
-from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.display.explanation import explain_each
 from pinfold.explain.snapshot_encoding import decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
@@ -26,6 +26,7 @@ from tests.daemon.loops import HungSource, looping
 from tests.harness.agents import pod_text
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.harness.state_managers import started
 from tests.harness.waiting import wait_until
 from tests.occupancy.cluster.agents import Worker, small
@@ -137,8 +138,12 @@ def test_snapshot_keeps_everything_that_an_explanation_depends_on():
     devices = replace(devices, claims={"a": claims}, claimable={"nic.example.com": (2,)})
     worker = Worker(start(machine, managers.config), named("a", guaranteed("2")))
     hugepages = FreeHugepages(FreeHugepagesRule.REFUSE, {0: {"hugepages-2Mi": 1 << 21}})
-    node = AdmissionSnapshot(worker.managers, worker.capacity, worker.state, hugepages, True, devices)
+    node = snapshot_of(
+        worker.managers, worker.capacity, worker.state, hugepages=hugepages, is_paused=True, devices=devices
+    )
     decoded = decode_snapshot(json.loads(json.dumps(encode_snapshot(node))))
     assert decoded == node
     templates = decode_templates(MANY.encode(), "pods.yaml").templates
-    assert [each.text for each in decoded.explain(templates)] == [each.text for each in node.explain(templates)]
+    assert [each.text for each in explain_each(decoded, templates)] == [
+        each.text for each in explain_each(node, templates)
+    ]

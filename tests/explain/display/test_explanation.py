@@ -7,12 +7,15 @@ from pinfold.model.pod import Pod
 from pinfold.status.node_view import NodeView
 from tests.harness.nodes import named, node
 from tests.harness.pods import app
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.status.views import empty_view, exclusive, with_pods
 
 
 def explanation_lines(view: NodeView, pod: Pod) -> list[str]:
-    return [line.strip() for line in explain(view.managers, view.capacity, view.state, pod).text.splitlines()]
+    return [
+        line.strip() for line in explain(snapshot_of(view.managers, view.capacity, view.state), pod).text.splitlines()
+    ]
 
 
 def test_lint_note_prefix_is_not_duplicated() -> None:

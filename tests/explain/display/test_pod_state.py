@@ -15,6 +15,7 @@ from pinfold.reconcile.queue_gate import AWAITING_QUEUE
 from pinfold.status.node_view import NodeView
 from tests.harness.nodes import named
 from tests.harness.pods import app
+from tests.harness.snapshots import snapshot_of
 from tests.status.views import empty_view, exclusive, with_pods
 
 DB = exclusive("db", 4)
@@ -54,7 +55,7 @@ def test_cpus_that_are_set_aside_are_named(pod: Pod) -> None:
 
 def test_manifest_with_the_allocated_size_is_not_called_deferred() -> None:
     view = with_deferred_resize()
-    (found,) = explain_each(view.managers, view.capacity, view.state, [DesiredPod(DB)])
+    (found,) = explain_each(snapshot_of(view.managers, view.capacity, view.state), [DesiredPod(DB)])
     assert found.text.startswith("pod default/db  Guaranteed, admitted\n")
 
 

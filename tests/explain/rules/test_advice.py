@@ -28,6 +28,7 @@ from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import EXCLUSIVE
 
@@ -63,7 +64,7 @@ class Case:
                 grants = admit_pod(self.managers, self.room, self.state, pod).grants
                 self.state = replace(self.state, grants=grants, pods={**self.state.pods, pod.uid: PodRecord(pod)})
             else:
-                yield pod, explain(self.managers, self.room, self.state, pod).encoded
+                yield pod, explain(snapshot_of(self.managers, self.room, self.state), pod).encoded
 
     def admits(self, pod: Pod, gone: frozenset[str] = frozenset(), policy: str = "") -> bool:
         grants = self.state.grants
@@ -114,7 +115,7 @@ def test_hint_does_not_suggest_waiting_when_pod_exceeds_node_capacity() -> None:
     managers = node(regular(2))
     room = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
     state = State(Epoch(1, "0" * 16), grants=fresh(managers))
-    told = explain(managers, room, state, named("big", guaranteed("4"))).encoded
+    told = explain(snapshot_of(managers, room, state), named("big", guaranteed("4"))).encoded
     assert told["hint"] == "request at most 1 CPU; the pod would not fit on this node even without other pods"
 
 
@@ -141,7 +142,7 @@ class Host:
         """Return the explanation of a rejected pod, after checking that the status says the same."""
         waiting = WaitingPods(self.managers, self.room, self.state, Observation(), self.plan(pod).refused)
         rejection = waiting.advised[pod.namespaced_name]
-        told = explain(self.managers, self.room, self.state, pod)
+        told = explain(snapshot_of(self.managers, self.room, self.state), pod)
         assert (rejection.message, rejection.hint) == (told.encoded["message"], told.encoded["hint"])
         return told
 

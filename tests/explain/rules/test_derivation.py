@@ -19,6 +19,7 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.topology.display.text import format_bytes
 from tests.harness.nodes import GIB, admitted, named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 
 TWO = regular(16, numa=2)
@@ -182,7 +183,7 @@ def test_reports_actual_numa_placement_when_it_differs_from_topology_hint(runnin
     managers = start(replace(managers.machine, numa_memory=memory), managers.config)
     state = State(Epoch(1, "a"), grants=admitted(managers, *running))
     room = NodeCapacity({}, dict.fromkeys(("cpu", "memory", "pods"), Quantity.of(2**50)))
-    text = explain(managers, room, state, named("p", guaranteed("4", "4Gi"))).text
+    text = explain(snapshot_of(managers, room, state), named("p", guaranteed("4", "4Gi"))).text
     assert said in text
     assert f"of {format_bytes(0)} free" not in text
 
@@ -193,7 +194,9 @@ ROOM = NodeCapacity({}, dict.fromkeys(("cpu", "memory", "pods"), Quantity.of(2**
 def explanation_text(managers: Managers, running: Sequence[Pod], holding: Sequence[Pod], pod: Pod) -> str:
     """Return the `explain` output for a pod, on a node with running pods of which some have their allocation."""
     records = {each.uid: PodRecord(each) for each in running}
-    return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
+    return explain(
+        snapshot_of(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records)), pod
+    ).text
 
 
 def test_pod_admitted_before_static_policy_is_shown_with_shared_cpus() -> None:
@@ -220,8 +223,8 @@ def test_explains_that_none_cpu_policy_allocates_no_exclusive_cpus() -> None:
 def test_paused_agent_explains_that_it_allocates_no_exclusive_cpus() -> None:
     managers = node(TWO)
     state = State(Epoch(1, "a"), grants=admitted(managers))
-    asked = explain(managers, ROOM, state, named("p", guaranteed("2")), is_paused=True)
+    asked = explain(snapshot_of(managers, ROOM, state, is_paused=True), named("p", guaranteed("2")))
     assert not asked.verdict.admitted
     assert (asked.encoded["reason"], asked.encoded["nearest"]) == ("Paused", None)
     assert "NUMA 0: 0 of 7 assignable CPUs free" in asked.text
-    assert explain(managers, ROOM, state, named("q", app("cpu=2")), is_paused=True).verdict.admitted
+    assert explain(snapshot_of(managers, ROOM, state, is_paused=True), named("q", app("cpu=2"))).verdict.admitted

@@ -21,6 +21,7 @@ from pinfold.status.formats.status_json import AgentCondition, PodFacts, encode_
 from tests.docs.pages import ROOT, marked
 from tests.harness.nodes import PODS_ON, named, node
 from tests.harness.pods import app, guaranteed, init
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import EXCLUSIVE
 
@@ -70,7 +71,7 @@ class Host:
         )
 
     def explain(self, pod, devices=NO_DEVICES):
-        notes = explain(self.managers, ROOM, self.state, pod, devices).encoded["notes"]
+        notes = explain(snapshot_of(self.managers, ROOM, self.state, devices=devices), pod).encoded["notes"]
         return "".join(note.removeprefix(LABEL) for note in notes if note.startswith(LABEL))
 
     def note(self, devices=NO_DEVICES):

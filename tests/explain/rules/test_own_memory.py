@@ -12,6 +12,7 @@ from pinfold.model.state import EMPTY_STATE, PodRecord
 from pinfold.policies.node_fit import NodeCapacity
 from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "hugepages-1Gi", "pods")})
@@ -26,7 +27,7 @@ def explained(*containers, others=(), **config):
     config = {"memory_policy": "Static", "topology_policy": "best-effort", **config}
     managers = node(regular(16, numa=2), memory_gib=16, **config)
     state = replace(EMPTY_STATE, grants=admitted(managers, *others), pods={pod.uid: PodRecord(pod) for pod in others})
-    return explain(managers, ROOM, state, named("db", *containers))
+    return explain(snapshot_of(managers, ROOM, state), named("db", *containers))
 
 
 @pytest.mark.sampled(every=5)

@@ -24,6 +24,7 @@ from pinfold.reconcile.steps import resizes
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.harness.start_gate import gated
 from tests.harness.state_managers import rules
 from tests.policies import nodes
@@ -141,5 +142,5 @@ def test_advice_for_waiting_resizes_skips_only_trials_that_change_nothing(monkey
 def test_size_search_sums_the_containers_of_a_rejected_pod_only_a_few_times(monkeypatch):
     managers, sums = node(TOPOLOGY), record_threads(monkeypatch, derivation, "aggregate_container_requests")
     pod = nodes.pod("wide", **{f"c{number}": "1" for number in range(40)})
-    assert not explain(managers, CAPACITY, run(managers, None), pod).verdict.admitted
+    assert not explain(snapshot_of(managers, CAPACITY, run(managers, None)), pod).verdict.admitted
     assert len(sums) <= 4

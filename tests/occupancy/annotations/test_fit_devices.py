@@ -23,6 +23,7 @@ from pinfold.reconcile.tokens.cpu_tokens import count_free_tokens
 from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from tests.harness.nodes import PODS_ON, named, node
 from tests.harness.pods import app, guaranteed, init
+from tests.harness.snapshots import snapshot_of
 from tests.occupancy.cluster.agents import Worker
 from tests.parts.scheduler.rules.kubelets import Node, job
 from tests.policies.cpu_machines import regular
@@ -48,7 +49,7 @@ def explain_spec(worker, pod_spec):
     text = json.dumps(manifest("Deployment", pod_spec)).encode()
     templates = decode_templates(text, "web.yaml", gates=worker.managers.gates).templates
     capacity = NodeCapacity(worker.capacity.capacity, worker.capacity.allocatable)
-    (found,) = explain_each(worker.managers, capacity, worker.state, templates, devices=worker.devices)
+    (found,) = explain_each(snapshot_of(worker.managers, capacity, worker.state, devices=worker.devices), templates)
     return found
 
 

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.display.explanation import explain_each
 from pinfold.explain.snapshot_encoding import decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
@@ -34,6 +34,7 @@ from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from tests.harness.claims import DRIVER
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, init, sidecar, sized
+from tests.harness.snapshots import snapshot_of
 from tests.occupancy.cluster.agents import NOW, Worker
 from tests.parts.scheduler.rules.device_manager import assign_devices, with_tokens
 from tests.policies.cpu_machines import regular
@@ -132,10 +133,10 @@ class History:
 
     def explain(self, pod):
         worker = self.worker
-        snapshot = AdmissionSnapshot(self.managers, worker.capacity, worker.state, devices=worker.devices)
+        snapshot = snapshot_of(self.managers, worker.capacity, worker.state, devices=worker.devices)
         text = json.dumps(to_document(pod)).encode()
         templates = decode_templates(text, "pod.yaml", gates=self.managers.gates).templates
-        (explanation,) = decode_snapshot(json.loads(json.dumps(encode_snapshot(snapshot)))).explain(templates)
+        (explanation,) = explain_each(decode_snapshot(json.loads(json.dumps(encode_snapshot(snapshot)))), templates)
         return explanation
 
     def fit(self, pod):

@@ -24,6 +24,7 @@ from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
 from tests.harness.extender_cluster import Cluster, pending
 from tests.harness.nodes import named, node
 from tests.harness.pods import app
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.tools.kubectl.rules.fitting import spec, workload
 
@@ -64,7 +65,7 @@ def ask_everyone(cluster, preferences, cpus=2):
     pod = replace(named("new", app(asks, asks)), annotations={CPU_PREFERENCES: preferences})
     templates = decode_templates(json.dumps(document).encode(), "new.yaml", gates=worker.managers.gates).templates
     capacity = replace(worker.capacity, has_kubelet=True)
-    (explained,) = explain_each(worker.managers, capacity, worker.state, templates, devices=worker.devices)
+    (explained,) = explain_each(snapshot_of(worker.managers, capacity, worker.state, devices=worker.devices), templates)
     nodes = [(decode_node(worker.node(allocatable={GPU: "4", CPU_TOKENS: "64"})), worker.node_view())]
     answers = {
         "explain": explained.text,

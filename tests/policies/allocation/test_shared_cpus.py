@@ -15,6 +15,7 @@ from pinfold.policies.managers import policy_in_force
 from pinfold.status.formats.status_json import AgentCondition, encode_status
 from tests.harness.nodes import named
 from tests.harness.pods import app, init, sidecar
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.granted_node import Node
 from tests.reconcile.resizing import capacity
@@ -41,7 +42,7 @@ def find_cpusets(node, uid, name):
     (status,) = (
         pod for pod in encode_status(node.state, node.managers, AgentCondition(ready=True))["pods"] if pod["uid"] == uid
     )
-    explained = explain(node.managers, capacity("cpu=8"), node.state, node.state.pods[uid].pod)
+    explained = explain(snapshot_of(node.managers, capacity("cpu=8"), node.state), node.state.pods[uid].pod)
     shown = [each["cpus"] for pod in (status, explained.encoded) for each in pod["containers"] if each["name"] == name]
     return [str(cpus), *shown]
 

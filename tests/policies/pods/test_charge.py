@@ -15,6 +15,7 @@ from pinfold.policies.resize.state import effective_requests
 from pinfold.reconcile.decision_log.records import decision_record, topology_record
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, sized, spelt
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import Node, capacity, said
 from tests.tools.replay.recordings import differences
@@ -47,7 +48,7 @@ def test_rejection_names_deferred_resize_that_reserves_the_resources(
     (refused,) = deferred.want(pod("new", requests))
     assert refused.reason == reason
     assert refused.message.endswith(f"; held by the deferred resize of default/cache ({held})")
-    told = explain(deferred.managers, deferred.node, deferred.state, pod("new", requests)).encoded
+    told = explain(snapshot_of(deferred.managers, deferred.node, deferred.state), pod("new", requests)).encoded
     assert ("withdraw the deferred resize" in told["hint"]) is withdrawing_helps
     assert told["message"] == refused.message
 
@@ -63,7 +64,7 @@ def test_rejection_omits_unrelated_resize(host: Node) -> None:
 
 
 def test_explain_output_mentions_resize_of_running_pod(deferred: Node) -> None:
-    text = explain(deferred.managers, deferred.node, deferred.state, deferred.record("cache").pod).text
+    text = explain(snapshot_of(deferred.managers, deferred.node, deferred.state), deferred.record("cache").pod).text
     assert "\n  resize deferred: needs " in text
 
 

@@ -19,6 +19,7 @@ from pinfold.topology.hardware import Hybrid
 from pinfold.topology.sysfs.reader import read_topology
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.reconcile.resizing import capacity
 from tests.topology.sysfs.sysfs_machines import FIXTURES
 
@@ -30,7 +31,7 @@ def explained(topology, **status):
     config = ManagerConfig(cpu_policy="static", reserved_cpus=CPUSet.parse("0-1"))
     managers = start(policy_machine(topology), config)
     state = State(Epoch(1, "a"), grants=fresh(managers))
-    explanation = explain(managers, capacity("cpu=12 memory=64Gi"), state, POD)
+    explanation = explain(snapshot_of(managers, capacity("cpu=12 memory=64Gi"), state), POD)
     return explanation, encode_status(explanation.after(state), managers, AgentCondition(ready=True, **status))
 
 

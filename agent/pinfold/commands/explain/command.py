@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,12 +23,12 @@ from pinfold.commands.common.options import (
 from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, is_file_argument, list_pin_names, read_manifest_files
 from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
 from pinfold.errors import BadInputError
-from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.display.explanation import explain_each
+from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.pod import Pod
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
 from pinfold.model.versions import FULL_PCPUS_ONLY
-from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifest_findings import lint_manifest
 from pinfold.pods.formats.manifests import ManifestError
 from pinfold.pods.formats.pod_names import full_names
@@ -83,11 +82,8 @@ def run_explain(
         manifests = dict(_read_manifest_arguments(pods, files))
         from pinfold.commands.explain.offline_node import open_offline_node
 
-        with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as (
-            node,
-            directory,
-        ):
-            results = _explain_offline(reader, manifests, node, directory)
+        with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as node:
+            results = _explain_offline(reader, manifests, node)
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
         results = list(_explain_via_agent(reader, socket, subjects, namespace))
@@ -191,7 +187,7 @@ def _explain_pod(client: ControlClient, name: str, namespace: str | None) -> Seq
     raise errors[0]
 
 
-def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:
+def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> NodeSnapshot | None:
     """Return the agent's snapshot; None if only the agent can decide, because of a queue or a device."""
     from pinfold.explain.snapshot_encoding import decode_snapshot
 
@@ -207,7 +203,7 @@ def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnap
 
 
 def _explain_manifest_file(
-    client: ControlClient, node: AdmissionSnapshot | None, name: str, decoded_file: DecodedTemplateFile
+    client: ControlClient, node: NodeSnapshot | None, name: str, decoded_file: DecodedTemplateFile
 ) -> Sequence[Mapping[str, Any]]:
     """Explain each pod in a manifest file. That can take minutes, so this process does it if it has the agent's snapshot."""
     if node is not None:
@@ -219,16 +215,15 @@ def _explain_manifest_file(
 
 
 def _explain_offline(
-    reader: _ManifestReader, files: Mapping[str, bytes], node: AdmissionSnapshot, root: Path
+    reader: _ManifestReader, files: Mapping[str, bytes], node: NodeSnapshot
 ) -> list[Mapping[str, Any]]:
     decoded = reader.decode(files, node.managers.gates, node.queue_label)
-    templates = (each for found in decoded.values() for each in found.templates)
-    return _explain_templates(node, [replace(each, desired=locate_device(each.desired, root)) for each in templates])
+    return _explain_templates(node, (each for found in decoded.values() for each in found.templates))
 
 
-def _explain_templates(node: AdmissionSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
+def _explain_templates(node: NodeSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
     report_progress("placing the pods")
-    return [each.encode_all_forms() for each in node.explain(templates)]
+    return [each.encode_all_forms() for each in explain_each(node, templates)]
 
 
 def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:

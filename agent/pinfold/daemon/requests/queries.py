@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pinfold import __version__
 from pinfold.daemon.control.client import REFRESH
@@ -19,17 +19,13 @@ from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.interference import InterferenceMeter
 from pinfold.daemon.pins.confined_units import FOR_STATUS_SECONDS
 from pinfold.daemon.requests.changes import find_admitted_pod
-from pinfold.explain.display.explanation import Explanation
+from pinfold.explain.display.explanation import Explanation, explain_each
 from pinfold.model.status_keys import HostIsolationEntry, Status
-from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.pod_names import full_names
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.query_work import taking_turns, working_for
-
-if TYPE_CHECKING:
-    from pinfold.explain.snapshot import AdmissionSnapshot
 
 QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
 _REFRESH_SECONDS = 10.0  # if the loop is busy for longer, the answer is from the last view
@@ -77,12 +73,13 @@ class ControlQueries:
         if method == "snapshot":
             from pinfold.explain.snapshot_encoding import encode_snapshot
 
+            node = view.take_snapshot()
             with taking_turns(self._turns["snapshot"]):
-                snapshot = encode_snapshot(self._take_snapshot(view))
-            label = "" if view.preview_queues(view) is None else view.queue_label
+                snapshot = encode_snapshot(node)
+            label = "" if node.queues is None else node.queue_label
             return {"version": __version__, "snapshot": snapshot, "queueLabel": label}
         with taking_turns(self._turns["manifest" if is_new_pod else "pod"]):
-            found = self._explain_manifest(view, params) if is_new_pod else [_explain_pod(view, params)]
+            found = _explain_manifest(view, params) if is_new_pod else [_explain_pod(view, params)]
         return {"pods": [each.encode_all_forms() for each in found]}
 
     def _refresh(self, max_unit_age_seconds: float, caller: Caller, request: Mapping[str, bool]) -> None:
@@ -119,32 +116,21 @@ class ControlQueries:
         }
         return status
 
-    def _take_snapshot(self, view: NodeView) -> AdmissionSnapshot:
-        from pinfold.explain.snapshot import AdmissionSnapshot
-
-        hugepages = self.get_snapshot().rules.options.free_hugepages()
-        rejected = tuple(rejection for rejection in view.rejected.values() if rejection.claims_room)
-        managers = view.query_managers
-        return AdmissionSnapshot(
-            managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label, rejected
-        )
-
-    def _explain_manifest(self, view: NodeView, params: Mapping[str, Any]) -> list[Explanation]:
-        """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
-        text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
-        decoded = decode_templates(
-            text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
-        )
-        root = self.get_snapshot().rules.options.root
-        templates = (replace(each, desired=locate_device(each.desired, root)) for each in decoded.templates)
-        return list(self._take_snapshot(view).explain(templates, view.preview_queues(view)))
-
     def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
         target = self.get_snapshot().enforcement_target
         verification = self.outputs.publisher.snapshots.read()[1].verification
         isolation = self.outputs.host.status() if self.outputs.host is not None else None
         site = self.meter.interference_diagnosis_inputs(target, verification, pod_name)
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
+
+
+def _explain_manifest(view: NodeView, params: Mapping[str, Any]) -> list[Explanation]:
+    """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
+    text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
+    decoded = decode_templates(
+        text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
+    )
+    return list(explain_each(view.take_snapshot(), decoded.templates))
 
 
 def _explain_pod(view: NodeView, params: Mapping[str, Any]) -> Explanation:

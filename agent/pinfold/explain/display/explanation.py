@@ -5,7 +5,7 @@ The offline command and the running agent both use it. `pinfold.explain.rules.dr
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -16,16 +16,14 @@ from pinfold.explain.display.text import render_explanation
 from pinfold.explain.rules.dry_run import (
     DryRun,
     LintNote,
-    NodeSnapshot,
     format_lint_findings,
     try_manifest,
     try_pod,
     try_template,
 )
 from pinfold.explain.rules.pod_state import WAITING, Condition, PodState
-from pinfold.explain.rules.queue_finding import QueuePreview
+from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.cpuset import union
-from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.eviction import Eviction
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
@@ -35,15 +33,12 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.allocation_fields import encode_preferences
 from pinfold.pods.formats.resource_claims import describe_claimed_devices, encode_claimed_devices
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate, find_unevaluated_constraints
-from pinfold.pods.lint.findings import LintFinding
 from pinfold.pods.lint.resources import lint_limit_excess
 from pinfold.policies.accepted_cpus import find_idle_cpus
 from pinfold.policies.allocation.container_resources import find_allocated_limit_excess, with_shared_pool
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.hugepages import FreeHugepages
-from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE, ROOM_RESERVED
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
@@ -76,88 +71,49 @@ class Explanation:
 
 
 def explain(
-    managers: Managers,
-    capacity: NodeCapacity,
-    state: State,
+    node: NodeSnapshot,
     pod: Pod,
-    devices: NodeDevices = NO_DEVICES,
-    hugepages: FreeHugepages | None = None,
-    findings: Iterable[LintFinding] = (),
     *,
-    is_paused: bool = False,
     enforcement: Iterable[str] = (),
-    queues: QueuePreview | None = None,
-    rejected: Collection[RejectedPod] = (),
     is_held: bool = False,
     rejection: RejectedPod | None = None,
 ) -> Explanation:
-    """Run admission for `pod` on the current node state and explain the result.
+    """Run admission for `pod` on the node, and explain the result.
 
     A pod that is already admitted is shown with its state and its current allocation.
 
-    devices: the known devices of the node's pods.
-    hugepages: the node's currently free hugepages, or None if admission does not check them.
-    is_paused: whether the agent is paused, and so makes no new exclusive allocations.
     enforcement: notes on whether an admitted pod's cgroups match its allocation (`Verification.notes`).
-    rejected: the pods that wait for admission, and so come before a pod that is recreated.
     is_held: whether the agent keeps the pod's containers from starting.
     rejection: why the node has not admitted this pod so far. If the pod would fit now, it is shown as waiting.
     """
-    node = NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, queues=queues, rejected=rejected)
-    run = try_pod(node, DesiredPod(pod, findings=tuple(findings)), enforcement, is_held=is_held)
-    is_running = any(each.pod.namespaced_name == pod.namespaced_name for each in state.pods.values())
+    run = try_pod(node, DesiredPod(pod), enforcement, is_held=is_held)
+    is_running = any(each.pod.namespaced_name == pod.namespaced_name for each in node.state.pods.values())
     if rejection is not None and run.verdict.admitted and not is_running:
         run = replace(run, state=PodState((Condition(WAITING, note=_describe_wait(rejection)),)))
-    return _build_explanation(managers, run)
+    return _build_explanation(node.managers, run)
 
 
 def _describe_wait(rejection: RejectedPod) -> str:
     return f"the pod is not admitted yet: {rejection.message}"
 
 
-def explain_each(
-    managers: Managers,
-    capacity: NodeCapacity,
-    state: State,
-    pods: Iterable[Pod | DesiredPod | PodTemplate],
-    hugepages: FreeHugepages | None = None,
-    *,
-    is_paused: bool = False,
-    devices: NodeDevices = NO_DEVICES,
-    queues: QueuePreview | None = None,
-    rejected: Collection[RejectedPod] = (),
-) -> Iterator[Explanation]:
+def explain_each(node: NodeSnapshot, pods: Iterable[DesiredPod | PodTemplate]) -> Iterator[Explanation]:
     """Simulate admitting the pods in order, and explain each result.
 
     Each admitted pod reduces the resources available to later pods, unless it is a Helm hook or belongs to a workload
     that currently creates no pods. A workload's replicas are counted, but only the first one affects later pods.
     A manifest with the name of a running pod is checked as a resize or a replacement of that pod.
     """
-    inventory = DeviceInventory.of(devices, state)
+    inventory = DeviceInventory.of(node.devices, node.state)
     for each in pods:
-        node = NodeSnapshot(
-            managers, capacity, state, hugepages, is_paused, devices, inventory, queues=queues, rejected=rejected
-        )
-        if isinstance(each, Pod):
-            explanation = explain(
-                managers,
-                capacity,
-                state,
-                each,
-                devices,
-                hugepages,
-                is_paused=is_paused,
-                queues=queues,
-                rejected=rejected,
-            )
-        elif isinstance(each, DesiredPod) or each.is_named_pod:
-            desired = each if isinstance(each, DesiredPod) else each.desired
-            explanation = _build_explanation(managers, try_manifest(node, desired))
+        desired = node.locate_device(each if isinstance(each, DesiredPod) else each.desired)
+        if isinstance(each, DesiredPod) or each.is_named_pod:
+            explanation = _build_explanation(node.managers, try_manifest(node, inventory, desired))
         else:
-            explanation = _build_explanation(managers, try_template(node, each.desired, each), each)
+            explanation = _build_explanation(node.managers, try_template(node, inventory, desired, each), each)
         yield explanation
         if not (isinstance(each, PodTemplate) and (each.hook or each.idle or each.other_use)):
-            state, inventory = explanation.after(state), explanation.inventory or inventory
+            node, inventory = replace(node, state=explanation.after(node.state)), explanation.inventory or inventory
 
 
 def with_queue_history(found: Explanation, rejected: RejectedPod | None, evictions: Sequence[Eviction]) -> Explanation:

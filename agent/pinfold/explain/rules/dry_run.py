@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from pinfold.explain.rules.advice import AdmissionTrials, advised
 from pinfold.explain.rules.derivation import Derivation, contain_search_errors, derive
 from pinfold.explain.rules.memory_groups import describe_running_split, describe_split
 from pinfold.explain.rules.pod_state import DEGRADED, RESIZE, PodState, find_pod_state
-from pinfold.explain.rules.queue_finding import QueueFinding, QueuePreview
+from pinfold.explain.rules.queue_finding import QueueFinding
 from pinfold.explain.rules.replicas import ReplicaFit, count_replicas
 from pinfold.explain.rules.sharing_reasons import describe_unpinned_memory, find_sharing_reasons
+from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.cpuset import format_list, node_mask, union_of
 from pinfold.model.derived import without_key
-from pinfold.model.devices import NO_DEVICES, NodeDevices, PodDevices
+from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.problems import describe_failure
 from pinfold.model.quantity import Quantity
@@ -46,19 +47,14 @@ from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.beside_kubelet import reject_if_exclusive, unplaced
 from pinfold.reconcile.devices.assigned import devices_for_admission
 from pinfold.reconcile.handlers import ask
-from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
 from pinfold.reconcile.queue_gate import Answer
 from pinfold.reconcile.tokens.device_choice import (
-    NO_INVENTORY,
     DeviceInventory,
     Prediction,
     list_device_requests,
     predict_admission,
 )
-
-if TYPE_CHECKING:
-    from pinfold.reconcile.steps.reconciliation import Handlers
 
 _UNLIMITED = Quantity.of(2**62)
 
@@ -67,26 +63,6 @@ class LintNote(str):
     """A note that is a lint finding. It begins with its severity, and so needs no label."""
 
     __slots__ = ()
-
-
-@dataclass(frozen=True, slots=True)
-class NodeSnapshot:
-    """The state of the node against which a pod's admission is checked."""
-
-    managers: Managers
-    capacity: NodeCapacity
-    state: State
-    hugepages: FreeHugepages | None
-    is_paused: bool
-    devices: NodeDevices = NO_DEVICES
-    inventory: DeviceInventory = NO_INVENTORY
-    unchecked_devices: tuple[str, ...] = ()
-    queues: QueuePreview | None = None
-    rejected: Collection[RejectedPod] = ()
-
-    @property
-    def handlers(self) -> Handlers:
-        return () if self.queues is None else self.queues.handlers
 
 
 class Template(Protocol):
@@ -128,29 +104,28 @@ def try_pod(
 ) -> DryRun:
     """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation.
 
-    Otherwise it chooses from the node's free devices, and `node.inventory` is not used.
-
     is_held: whether the agent keeps the pod's containers from starting.
     """
     pod = desired.pod
     here = _find_running_pod(node.state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
         return _review_admitted_pod(node, here, enforcement_notes, is_held=is_held)
-    return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices, node.state)), desired, here)
+    return _try_new_pod(node, DeviceInventory.of(node.devices, node.state), desired, here)
 
 
-def try_template(node: NodeSnapshot, desired: DesiredPod, template: Template) -> DryRun:
+def try_template(node: NodeSnapshot, inventory: DeviceInventory, desired: DesiredPod, template: Template) -> DryRun:
     """Try the first pod of a workload, and count how many of its replicas fit."""
-    return _try_new_pod(_assume_unlimited_devices(node, desired.pod), desired, template=template)
+    return _try_new_pod(node, inventory, desired, template=template, assumes_devices=True)
 
 
-def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
-    """Try a Pod manifest. A manifest with the name of a running pod is treated as an update."""
+def try_manifest(node: NodeSnapshot, inventory: DeviceInventory, desired: DesiredPod) -> DryRun:
+    """Try a Pod manifest. A manifest with the name of a running pod is treated as an update.
+
+    inventory: the node's devices, without those that earlier manifests have taken.
+    """
     here = _find_running_pod(node.state, desired.pod)
     if here is None or not is_in_place_resize(here, desired):
-        return _try_new_pod(
-            _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
-        )
+        return _try_new_pod(node, inventory, desired, here, assumes_devices=node.capacity.has_kubelet)
     notes = format_lint_findings(desired.findings)
     desired = ask(node.handlers, lambda handler: handler.amend(desired, here)) or desired
     keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
@@ -199,8 +174,8 @@ def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
     return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
 
 
-def _assume_unlimited_devices(node: NodeSnapshot, pod: Pod) -> NodeSnapshot:
-    """Return a copy of the snapshot in which the pod's unknown extended resources have unlimited capacity.
+def _assume_unlimited_devices(node: NodeSnapshot, pod: Pod) -> tuple[NodeSnapshot, list[str]]:
+    """Return a copy of the snapshot in which the pod's unknown extended resources have unlimited capacity, and their names.
 
     These are the resources that the node does not report as allocatable. Only the kubelet can check them.
     """
@@ -208,21 +183,27 @@ def _assume_unlimited_devices(node: NodeSnapshot, pod: Pod) -> NodeSnapshot:
     requests = pod_requests(pod, SizingOptions())
     devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
     capacity = replace(node.capacity, allocatable={**allocatable, **dict.fromkeys(devices, _UNLIMITED)})
-    known = {CPU_TOKENS, *node.inventory.allocatable}
-    return replace(node, capacity=capacity, unchecked_devices=tuple(name for name in devices if name not in known))
+    return replace(node, capacity=capacity), devices
 
 
 def _try_new_pod(
     node: NodeSnapshot,
+    inventory: DeviceInventory,
     desired: DesiredPod,
     replaced_pod: PodRecord | None = None,
     *,
     template: Template | None = None,
+    assumes_devices: bool = False,
 ) -> DryRun:
     """Try the admission of a new pod.
 
     replaced_pod: the running pod that the new one replaces.
+    assumes_devices: whether a kubelet would check the extended resources that the node does not report.
     """
+    unchecked: list[str] = []
+    if assumes_devices:
+        node, assumed = _assume_unlimited_devices(node, desired.pod)
+        unchecked = [name for name in assumed if name != CPU_TOKENS and name not in inventory.allocatable]
     desired = ask(node.handlers, lambda handler: handler.amend(desired, replaced_pod)) or desired
     managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
     notes: list[str] = []
@@ -235,14 +216,13 @@ def _try_new_pod(
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
     is_workload = template is not None and template.kind != "Pod"
-    needs_kubelet = is_workload or bool(list_device_requests(pod, node.inventory))
-    inventory = node.inventory
+    needs_kubelet = is_workload or bool(list_device_requests(pod, inventory))
     if replaced_pod is not None:  # its devices become free
         inventory = DeviceInventory.of(
             replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)), state
         )
     predicted, verdict, derivation = _admit_new_pod(
-        replace(node, state=state, inventory=inventory), pod, needs_kubelet=needs_kubelet
+        replace(node, state=state), inventory, pod, needs_kubelet=needs_kubelet
     )
     notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
     if capacity.has_kubelet and not needs_kubelet:
@@ -262,7 +242,7 @@ def _try_new_pod(
     if verdict.admitted:
         after = replace(state, grants=verdict.grants)
         notes += _note_memory_group(describe_split(managers, after, PodRecord(pod), predicted.devices))
-    notes += _note_devices(node, pod, predicted, template, is_admitted=verdict.admitted)
+    notes += _note_devices(managers, unchecked, pod, predicted, template, is_admitted=verdict.admitted)
     if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
         notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
     replicas = None
@@ -280,7 +260,7 @@ def _try_new_pod(
 
 
 def _admit_new_pod(
-    node: NodeSnapshot, pod: Pod, *, needs_kubelet: bool
+    node: NodeSnapshot, inventory: DeviceInventory, pod: Pod, *, needs_kubelet: bool
 ) -> tuple[Prediction, AdmissionResult, Derivation]:
     """Admit a pod with the devices that the kubelet would choose. The verdict of a rejected pod has advice."""
     managers, capacity, state, hugepages = node.managers, node.capacity, node.state, node.hugepages
@@ -288,7 +268,7 @@ def _admit_new_pod(
     admit = partial(
         admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not needs_kubelet
     )
-    predicted = predict_admission(managers, state, pod, node.inventory, admit)
+    predicted = predict_admission(managers, state, pod, inventory, admit)
     verdict, devices = predicted.verdict, predicted.devices
     if not verdict.admitted and not predicted.is_rejected_by_kubelet:
         search = partial(advised, managers, capacity, state, pod, verdict, devices, amounts, hugepages=hugepages)
@@ -344,15 +324,21 @@ def _apply_queue_finding(
 
 
 def _note_devices(
-    node: NodeSnapshot, pod: Pod, predicted: Prediction, template: Template | None, *, is_admitted: bool
+    managers: Managers,
+    unchecked: Sequence[str],
+    pod: Pod,
+    predicted: Prediction,
+    template: Template | None,
+    *,
+    is_admitted: bool,
 ) -> list[str]:
     notes = []
-    may_have_local_devices = node.unchecked_devices or (predicted.devices is not None and predicted.devices.containers)
+    may_have_local_devices = unchecked or (predicted.devices is not None and predicted.devices.containers)
     if may_have_local_devices and is_admitted and not predicted.misaligned:  # otherwise it has the remedy already
-        notes += _warn_about_device_preferences(node.managers, pod, template)
-    if node.unchecked_devices:
+        notes += _warn_about_device_preferences(managers, pod, template)
+    if unchecked:
         notes.append(
-            f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
+            f"{', '.join(unchecked)} is not checked: only a kubelet assigns devices, "
             "and their NUMA nodes can change which CPUs the pod is allocated"
         )
     return notes

@@ -38,7 +38,7 @@ from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.tools.installation.settings import parse_config_path
 
 if TYPE_CHECKING:
-    from pinfold.explain.snapshot import AdmissionSnapshot
+    from pinfold.explain.rules.snapshot import NodeSnapshot
 
 TIMEOUT_SECONDS = 20.0  # as long as the liveness probe tolerates a blocked loop
 NOT_RUNNING = CheckResult("agent", Severity.OK, "no agent is running")
@@ -57,7 +57,7 @@ class AgentProbe:
     status: Status | None = None  # None unless the agent responds
     snapshot: Mapping[str, Any] | AgentError | None = None  # its encoded state, or why that cannot be read
 
-    def decode_node(self) -> AdmissionSnapshot | AgentError:
+    def decode_node(self) -> NodeSnapshot | AgentError:
         """Return the running agent's state, or why it cannot be read."""
         if self.snapshot is None:
             return AgentError("no agent is responding", hint="start the agent, and run this command again")

@@ -13,7 +13,7 @@ from http import HTTPStatus
 from pinfold.config.resolve.sources import resolve_apiserver_connection
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError
-from pinfold.explain.snapshot import AdmissionSnapshot
+from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.pod import Pod
 from pinfold.model.text.plurals import format_count, join_names
 from pinfold.model.token_resource import CPU_TOKENS
@@ -61,9 +61,7 @@ class TokenSetup:
         return bool(self.select_pods(TokenRequest.WRITTEN)) and not relies_on_policy
 
 
-def read_token_setup(
-    config: Config, node: AdmissionSnapshot | AgentError, local_resources: Collection[str]
-) -> TokenSetup:
+def read_token_setup(config: Config, node: NodeSnapshot | AgentError, local_resources: Collection[str]) -> TokenSetup:
     """Classify the node's pods, and ask the API server for the policy and the labels."""
     pods: Sequence[tuple[Pod, TokenRequest]] | AgentError
     if isinstance(node, AgentError):
@@ -82,7 +80,7 @@ def read_token_setup(
     return TokenSetup(pods, policy, labels, lacks_access)
 
 
-def check_needless_tokens(node: AdmissionSnapshot | AgentError) -> Iterator[CheckResult]:
+def check_needless_tokens(node: NodeSnapshot | AgentError) -> Iterator[CheckResult]:
     """Name the extended resources for which pods have got tokens, although no device plugin provides them."""
     if isinstance(node, AgentError):
         return  # other checks report that

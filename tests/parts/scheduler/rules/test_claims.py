@@ -16,6 +16,7 @@ from pinfold.parts.scheduler.rules.pending import decode_pending_pod
 from pinfold.pods.formats.workloads.pod_templates import decode_templates
 from pinfold.tools.kubectl.rules.fit import FitVerdict
 from tests.harness.claims import DRIVER
+from tests.harness.snapshots import snapshot_of
 from tests.occupancy.cluster.agents import NOW
 from tests.parts.scheduler.rules.kubelets import Node, document, job
 from tests.tools.kubectl.rules.fitting import fit_on_node, manifest, spec
@@ -101,7 +102,9 @@ def test_fit_and_explain_say_that_they_cannot_foresee_the_devices():
     claiming = spec(resourceClaims=[{"name": "gpu", "resourceClaimTemplateName": "gpu"}])
     assert "claimed devices cannot be foreseen" in repr(fit_on_node(worker, claiming))
     templates = decode_templates(json.dumps(manifest("Deployment", claiming)).encode(), "web.yaml").templates
-    (found,) = explain_each(worker.managers, worker.capacity, worker.state, templates, devices=worker.devices)
+    (found,) = explain_each(
+        snapshot_of(worker.managers, worker.capacity, worker.state, devices=worker.devices), templates
+    )
     assert "claimed devices (DRA) cannot be foreseen" in found.text
 
 

@@ -1,0 +1,43 @@
+"""The node as one value, from which every explanation starts.
+
+Three places build it: `NodeView.take_snapshot` in the agent, commands/explain/offline_node.py without an agent, and
+../snapshot_encoding.py in a client of the agent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from pinfold.explain.rules.queue_finding import QueuePreview
+from pinfold.model.devices import NodeDevices
+from pinfold.model.state import State
+from pinfold.pods.desired import DesiredPod
+from pinfold.policies.managers import Managers
+from pinfold.policies.memorymanager.hugepages import FreeHugepages
+from pinfold.policies.node_fit import NodeCapacity
+from pinfold.reconcile.observation import RejectedPod
+
+if TYPE_CHECKING:
+    from pinfold.reconcile.steps.reconciliation import Handlers
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSnapshot:
+    """A node as a new pod would find it. No field has a default, so that no interface can omit a fact."""
+
+    managers: Managers
+    capacity: NodeCapacity
+    state: State
+    hugepages: FreeHugepages | None  # None if admission does not check them
+    is_paused: bool
+    devices: NodeDevices
+    rejected: tuple[RejectedPod, ...]  # the pods that wait for room
+    queue_label: str
+    queues: QueuePreview | None  # None if no queue is checked
+    locate_device: Callable[[DesiredPod], DesiredPod] = field(compare=False)  # resolves a `near=` preference
+
+    @property
+    def handlers(self) -> Handlers:
+        return () if self.queues is None else self.queues.handlers

@@ -1,0 +1,30 @@
+"""Builds the value that stands for a node in `explain`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from pinfold.explain.rules.snapshot import NodeSnapshot
+from pinfold.model.devices import NO_DEVICES
+from pinfold.model.queue import QUEUE_LABEL
+from pinfold.model.state import State
+from pinfold.policies.managers import Managers
+from pinfold.policies.node_fit import NodeCapacity
+
+
+def snapshot_of(managers: Managers, capacity: NodeCapacity, state: State, **facts: Any) -> NodeSnapshot:
+    """Return a running node without devices, queues or waiting pods, unless `facts` has other values."""
+    plain = NodeSnapshot(
+        managers=managers,
+        capacity=capacity,
+        state=state,
+        hugepages=None,
+        is_paused=False,
+        devices=NO_DEVICES,
+        rejected=(),
+        queue_label=QUEUE_LABEL,
+        queues=None,
+        locate_device=lambda desired: desired,
+    )
+    return replace(plain, **facts)

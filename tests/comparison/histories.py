@@ -136,9 +136,11 @@ class History(Life):
     def ask(self, event, starting=""):
         if self.managers.config is not self.config:
             self.build_rules()
+        # Releases up to 0.10.0 apply their newest rules only if the configuration names them.
+        rules = dict.fromkeys(("divides_cpus", "reorders_init_containers", "discounts_reserved_cpus"), True)
         return {
             "event": event,
-            "node": json.dumps([topology_record(self.managers.machine)["input"], encode_config(self.config)]),
+            "node": json.dumps([topology_record(self.managers.machine)["input"], encode_config(self.config) | rules]),
             "allocatable": {name: amount.value() for name, amount in self.capacity.allocatable.items()},
             "source": self.source,
             "state": encode(self.state).decode(),

@@ -239,10 +239,15 @@ def test_resized_pod_stays_marked_if_its_memory_lacks_the_numa_node_of_its_claim
     assert "is allocated memory on NUMA node 7" in server.mark("a")
 
 
+def put_packed_pod(server):
+    """Pack a pod into one NUMA node, because its GPUs on the other one are reported too late."""
+    assert server.put("a", 40, [0]) == {0: 40}
+    assert server.put("a", 40, EIGHT) == {0: 40}
+
+
 def test_the_repair_of_a_packed_pod_adds_cpus_and_memory_beside_its_other_gpus():
-    server = Server(memory_policy="Static", divides_cpus=False)
-    server.put("a", 40, EIGHT)
-    server.node.managers = Server(memory_policy="Static").node.managers
+    server = Server(memory_policy="Static")
+    put_packed_pod(server)
     repaired = server.repair(CPUSet.of([min(server.node.cpus)]))
     assert (server.split(repaired, "a"), nodes_of(repaired.memory.entries["a"]["app"])) == ({0: 38, 1: 2}, 0b11)
 
@@ -351,11 +356,9 @@ def test_a_repair_keeps_the_division(total, reserved):
     assert server.split(server.repair(CPUSet.parse(reserved)), "a") == {0: 20, 1: 20}
 
 
-def test_a_pod_that_0_6_0_has_packed_replays_and_stays():
-    server = Server(divides_cpus=False)
-    assert server.put("a", 40, EIGHT) == {0: 40}
-    server.node.managers = Server().node.managers
-    assert server.put("a", 40, EIGHT) == {0: 40}
+def test_a_packed_pod_stays_and_grows_beside_its_other_gpus():
+    server = Server()
+    put_packed_pod(server)
     assert server.put("a", 60, EIGHT) == {0: 40, 1: 20}
 
 
@@ -491,7 +494,7 @@ def test_the_division_rejects_no_pod_and_a_strict_policy_admits_no_other(policy)
         managers = node(
             regular(32, numa=4, smt=2), topology_policy=policy, topology_scope=scope, memory_policy="Static"
         )
-        packing, grants = replace(managers, config=replace(managers.config, divides_cpus=False)), fresh(managers)
+        packing, grants = replace(managers, divides_cpus=False), fresh(managers)
         for uid in "abcde":
             pod = named(uid, guaranteed(random.randint(1, 12)), guaranteed(random.randint(1, 6), name="other"))
             gpus = tuple(sorted(random.sample([1, 2, 4, 8], random.randint(1, 2))))

@@ -74,12 +74,6 @@ class ManagerConfig:
     confined_cpus: tuple[CPUSet, ...] = ()
     # False if pods keep their CFS quota, as with `enforcement.podQuota: strict`, or have none; affects only warnings
     removes_pod_quotas: bool = True
-    # False in decision logs and reports without this key, which allocate within the merged hint alone
-    divides_cpus: bool = True
-    # False in decision logs and reports without this key, where a pod without devices has the kubelet's order
-    reorders_init_containers: bool = True
-    # False in decision logs and reports without this key, where `restricted` counts reserved CPUs as room
-    discounts_reserved_cpus: bool = True
     partitions: Partitions = None  # OpenShift's workload partitions
 
 
@@ -104,6 +98,7 @@ class Managers:
     config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
     start_cpus: StartCPUs = field(default_factory=StartCPUs)  # set for one decision, by `with_start_cpus`
     ignored_hint: PlacementHint | None = None  # set only for a decision that has failed with that hint
+    divides_cpus: bool = True  # False only in the second attempt of a resize, which follows the merged hint alone
     # Called before each attempt to admit a pod or a container, or to resize a pod. It may raise, to end a search.
     before_trial: Callable[[], None] = field(default=lambda: None, compare=False, repr=False)
 
@@ -130,7 +125,7 @@ class Managers:
     @property
     def follows_devices(self) -> bool:
         """Whether the rules of `pinfold.policies.allocation.locality` apply."""
-        return self.aligned and self.config.divides_cpus
+        return self.aligned and self.divides_cpus
 
     @property
     def discounted_cpus(self) -> CPUSet:
@@ -139,8 +134,7 @@ class Managers:
         The kubelet counts reserved CPUs, so `restricted` rejects 16 CPUs on two empty NUMA nodes with 14 assignable ones each
         (kubernetes#132187). No other policy rejects a pod for that, so those keep the kubelet's hints.
         """
-        is_restricted = self.topology.name is TopologyPolicyName.RESTRICTED
-        if self.cpu is None or not is_restricted or not self.config.discounts_reserved_cpus:
+        if self.cpu is None or self.topology.name is not TopologyPolicyName.RESTRICTED:
             return CPUSet()
         return self.cpu.reserved - (self.cpu.unaccepted or CPUSet())
 

@@ -130,15 +130,10 @@ def test_pod_without_devices_gets_the_predicted_cpus():
     assert predicted.cpus == worker.state.grants.cpu.held_by("web") == CPUSet.parse("8-10")
 
 
-def test_fit_and_explain_divide_the_cpus_unless_the_agent_is_of_0_6_0():
+def test_fit_and_explain_divide_the_cpus():
     worker = gpu_worker(kubelet="none", policy="best-effort")
     explanation = explained(worker, 6, {GPU: "8"})
     assert str(explanation.verdict.grants.cpu.held) == str(fit(worker, 6, {GPU: "8"}).cpus) == "1-3,8-10"
-    topology = worker.topology()
-    inputs = json.loads(topology["metadata"]["annotations"][ADMISSION])
-    del inputs["config"]["divides_cpus"]
-    topology["metadata"]["annotations"][ADMISSION] = json.dumps(inputs)
-    assert str(fit(worker, 6, {GPU: "8"}, agent=worker.node_view(topology)).cpus) == "1-6"
 
 
 def test_fit_explain_and_the_extender_leave_room_beside_the_gpu_of_an_unpinned_pod():
@@ -179,15 +174,15 @@ def test_fit_explain_the_extender_and_the_tokens_agree_on_a_pod_with_an_init_con
     assert count_free_tokens(worker.managers, worker.state, worker.devices) == ({0: 3, 1: 2} if gpus else {0: 1, 1: 3})
 
 
-def test_fit_keeps_the_kubelets_order_of_init_containers_for_an_agent_of_0_8_0():
+def test_fit_ignores_the_rules_that_an_earlier_agent_has_named_in_its_annotation():
     worker = Worker(node(regular(16, numa=2), topology_policy="single-numa-node"))
     pod_spec = spec("8", initContainers=[spec("1")["containers"][0] | {"name": "setup"}])
     assert str(fit_on_node(worker, pod_spec).cpus) == "8-15"
     topology = worker.topology()
     inputs = json.loads(topology["metadata"]["annotations"][ADMISSION])
-    del inputs["config"]["reorders_init_containers"]
+    inputs["config"] |= {"divides_cpus": True, "reorders_init_containers": True, "discounts_reserved_cpus": True}
     topology["metadata"]["annotations"][ADMISSION] = json.dumps(inputs)
-    assert fit_on_node(worker, pod_spec, agent=worker.node_view(topology)).fits == "No"
+    assert str(fit_on_node(worker, pod_spec, agent=worker.node_view(topology)).cpus) == "8-15"
 
 
 def test_a_pod_level_pod_may_get_tokens_for_all_its_cpus_also_in_scope_container():

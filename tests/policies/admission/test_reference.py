@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from hypothesis import given
@@ -15,6 +14,7 @@ from pinfold.policies.grants import container_started, fresh, remove
 from pinfold.policies.managers import Managers
 from tests.policies.admission.reference_admission import ReferenceNode
 from tests.policies.admission.strategies import histories
+from tests.policies.kubelet_rules import kubelet_rules
 
 
 def as_tables(grants: Grants) -> dict[str, Any]:
@@ -43,14 +43,13 @@ def test_admission_matches_reference_model(
     managers, ops = history
     # The model has the kubelet's order. tests/policies/allocation/test_init_containers.py compares the other order with it.
     # It also counts reserved CPUs, like the kubelet; see tests/policies/allocation/test_reserved_cpus.py.
-    like_kubelet = replace(managers.config, reorders_init_containers=False, discounts_reserved_cpus=False)
-    managers = replace(managers, config=like_kubelet)
     model = ReferenceNode(managers)
     grants = fresh(managers)
     running: dict[str, Pod] = {}
     for op, what in ops:
         if op == "admit":
-            verdict = admit(managers, grants, what)
+            with kubelet_rules():
+                verdict = admit(managers, grants, what)
             assert (verdict.reason, verdict.admitted) == (reason := model.admit(what), not reason), verdict.message
             grants = verdict.grants
             if verdict.admitted:

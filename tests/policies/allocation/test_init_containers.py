@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from functools import cache
 from random import Random
 
@@ -31,6 +30,7 @@ from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar
 from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
+from tests.policies.kubelet_rules import kubelet_order
 
 POLICIES = ["best-effort", "restricted", "single-numa-node"]
 OPTIONS = [None, None, "full-pcpus-only", "prefer-align-cpus-by-uncorecache", "distribute-cpus-across-cores"]
@@ -57,8 +57,9 @@ def boot(policy, numa=2, memory="None", option=None, strategy="none"):
     )
 
 
-def in_kubelet_order(managers):
-    return replace(managers, config=replace(managers.config, reorders_init_containers=False))
+def admit_in_kubelet_order(managers, grants, pod):
+    with kubelet_order():
+        return admit(managers, grants, pod)
 
 
 def find_nodes(managers, grants, uid, container):
@@ -106,7 +107,7 @@ def test_no_init_container_gets_half_a_core(sizes):
     managers = boot("single-numa-node", option="full-pcpus-only")
     pod = named("p", *(init(*size(cpus), f"init{cpus}") for cpus in sizes), guaranteed("12"))
     grants = admitted(managers, named("first", guaranteed("10")))
-    assert admit(managers, grants, pod) == admit(in_kubelet_order(managers), grants, pod)
+    assert admit(managers, grants, pod) == admit_in_kubelet_order(managers, grants, pod)
     assert not admit(managers, grants, pod).admitted
 
 
@@ -165,7 +166,7 @@ def check_reordered(managers, grants, pod, requests, peak):
 
 def check_admission(managers, grants, pod):
     """Return the admission, and whether it differs from the kubelet's."""
-    result, usual = admit(managers, grants, pod), admit(in_kubelet_order(managers), grants, pod)
+    result, usual = admit(managers, grants, pod), admit_in_kubelet_order(managers, grants, pod)
     requests = exclusive_requests(pod, managers.gates)
     peak = find_peak(pod, requests.cpus, requests.memory)
     lasting = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT]
@@ -206,7 +207,8 @@ def test_upgrade_moves_no_pod_that_the_kubelets_order_has_split():
     managers, capacity = boot("best-effort"), NodeCapacity({}, {}, has_kubelet=True)
     pods = named("first", guaranteed("10")), named("p", init(*size(1)), guaranteed("12"))
     seen = Observation([DesiredPod(pod, "kubelet", running="app") for pod in pods])
-    before = decide(in_kubelet_order(managers), capacity, State(EPOCH, grants=fresh(managers)), seen, {}).state
+    with kubelet_order():
+        before = decide(managers, capacity, State(EPOCH, grants=fresh(managers)), seen, {}).state
     assert find_nodes(managers, before.grants, "p", "app") == (0, 1)
     after = decide(managers, capacity, before, seen, {}).state
     assert (after.grants, after.pods["p"].degraded) == (before.grants, None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -24,6 +23,7 @@ from tests.harness.pods import guaranteed, init
 from tests.harness.states import EPOCH
 from tests.occupancy.cluster.agents import Worker
 from tests.policies.cpu_machines import regular
+from tests.policies.kubelet_rules import kubelet_rules
 from tests.reconcile.granted_node import Node
 from tests.tools.kubectl.rules.fitting import fit_on_node, spec
 
@@ -52,8 +52,9 @@ def test_request_is_not_split_if_another_empty_numa_node_could_hold_it():
 @pytest.mark.parametrize("policy", ["best-effort", "single-numa-node"])
 def test_other_policies_decide_as_the_kubelet_does(policy):
     managers = node(TWO, RESERVED, topology_policy=policy)
-    kubelet = replace(managers, config=replace(managers.config, discounts_reserved_cpus=False))
-    assert admit_alone(managers, 8) == admit_alone(kubelet, 8)
+    with kubelet_rules():
+        expected = admit_alone(managers, 8)
+    assert admit_alone(managers, 8) == expected
 
 
 def test_align_by_socket_keeps_a_request_on_the_socket_that_can_hold_it():

@@ -13,6 +13,7 @@ from pinfold.tools.replay.runner import Context, answer
 from tests.harness.nodes import named
 from tests.harness.pods import guaranteed, init
 from tests.harness.shared import KUBELET
+from tests.policies.kubelet_rules import kubelet_rules
 from tests.tools.replay.recorded import RECORDS, differences, ids, lines
 
 OURS = RECORDS / "admission.jsonl"
@@ -74,8 +75,8 @@ def record_init_pod(policy: str, **config: Any) -> tuple[dict[str, Any], dict[st
         "ops": [{"op": "admit", "pod": encode_pod(pod)} for pod in pods],
     }
     record = {"kind": "admission", "id": "x", "input": given}
-    kubelet = {**given, "config": {**given["config"], "reorders_init_containers": False}}
-    want = answer({**record, "input": kubelet}, Context())["output"]
+    with kubelet_rules():
+        want = answer(record, Context())["output"]
     line = answer(record, Context())
     given["config"] |= config
     return {**record, "want": want}, line
@@ -109,8 +110,9 @@ def record_beside_reserved_cpus(count: int, **config: Any) -> tuple[dict[str, An
         "ops": [{"op": "admit", "pod": encode_pod(named("a", guaranteed(str(count))))}],
     }
     record = {"kind": "admission", "id": "x", "input": given}
-    kubelet = {**given, "config": {**given["config"], "discounts_reserved_cpus": False}}
-    return {**record, "want": answer({**record, "input": kubelet}, Context())["output"]}, answer(record, Context())
+    with kubelet_rules():
+        want = answer(record, Context())["output"]
+    return {**record, "want": want}, answer(record, Context())
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])

@@ -58,7 +58,7 @@ def serves_init_containers_last(managers: Managers, devices: PodDevices | None, 
 def may_gain_from_other_order(managers: Managers, pod: Pod, devices: DeviceHints, usual: AdmissionResult) -> bool:
     """Return whether init containers may be why `usual`, the result of the kubelet's order, is rejected or split."""
     init = list_init_containers(pod)
-    if not init or not managers.aligned or not managers.config.reorders_init_containers:
+    if not init or not managers.aligned:
         return False
     if managers.effective_scope is TopologyScope.POD or any(name in devices.containers for name in init):
         return False

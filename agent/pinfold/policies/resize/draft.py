@@ -195,7 +195,7 @@ class ResizeDraft:
         division = self.find_division(container, affinity)
         allowed = self.limit_to_policy(free, affinity.affinity)
         # The search for uneven cores must leave some for the later containers, which only `grow` knows.
-        follows_hint = not self.managers.config.divides_cpus or (manager.searches_cores and not division.others)
+        follows_hint = not self.managers.divides_cpus or (manager.searches_cores and not division.others)
 
         def choose(avoided: CPUSet) -> CPUSet:
             divided = None if follows_hint else grow_divided(manager, division, allowed - avoided, held, total)

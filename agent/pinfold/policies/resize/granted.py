@@ -90,8 +90,7 @@ def resize_completely(
     except ResizeRejectionError:
         if devices is not None and (devices.containers or devices.unpinned) and managers.follows_devices:
             # As at admission, the division of one container must not take the only room of another.
-            packing = replace(managers, config=replace(managers.config, divides_cpus=False))
-            return resize_completely(packing, grants, record, devices)
+            return resize_completely(replace(managers, divides_cpus=False), grants, record, devices)
         if Obligation.RESIZE in record.obligations:
             raise
         uid, own = record.pod.uid, _own_managers(managers, grants, record)

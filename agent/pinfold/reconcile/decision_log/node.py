@@ -34,9 +34,6 @@ def decode_config(config: JSONObject) -> ManagerConfig:
         isolated_cpus=CPUSet.parse(config.get("isolated_cpus") or ""),
         confined_cpus=tuple(map(CPUSet.parse, config.get("confined_cpus") or ())),
         partitions=None if config.get("partitions") is None else frozenset(config["partitions"]),
-        divides_cpus=config.get("divides_cpus") is True,
-        reorders_init_containers=config.get("reorders_init_containers") is True,
-        discounts_reserved_cpus=config.get("discounts_reserved_cpus") is True,
     )
 
 

@@ -274,9 +274,6 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
         **({"isolated_cpus": str(config.isolated_cpus)} if config.isolated_cpus else {}),
         **({"confined_cpus": list(map(str, config.confined_cpus))} if config.confined_cpus else {}),
         **({} if config.partitions is None else {"partitions": sorted(config.partitions)}),
-        **({"divides_cpus": True} if config.divides_cpus else {}),
-        **({"reorders_init_containers": True} if config.reorders_init_containers else {}),
-        **({"discounts_reserved_cpus": True} if config.discounts_reserved_cpus else {}),
     }
 
 

@@ -71,9 +71,6 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
         return _replay_from_previous_state(record_input, context)
     machine = context.machine(record_input["topology"])
     config = dict(record_input["config"])
-    if "before" not in record_input:  # only the daemon's records say which rules their release had
-        config.setdefault("reorders_init_containers", True)
-        config.setdefault("discounts_reserved_cpus", True)
     managers, error = start_or_error(machine, decode_config(config))
     if managers is None:
         return {"init": error, "ops": [{} for _ in record_input["ops"]], **error}

@@ -38,7 +38,7 @@ config:
   sources:
     kubelet: # provides static pods and the kubelet's settings
       url: https://127.0.0.1:10250 # the node's own addresses are tried first
-      insecureSkipTLSVerify: true # kubelets sign their own certificate; allowed only for this node
+      insecureSkipTLSVerify: true # kubelets sign their own certificate; allowed only for this node, and a caFile overrides it
       tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
     apiserver: {} # watches pods, so that CPUs are allocated before the kubelet starts a pod
   enforcement:

@@ -59,11 +59,12 @@ def test_unmounts_reach_every_container_and_no_read_only_mount_has_volumes_below
 
 
 def test_agent_gets_only_the_kubelets_files_that_its_settings_name(rendered):
-    root, kubelet = "/var/lib/kubelet", {"insecureSkipTLSVerify": False, "caFile": "/var/lib/kubelet/pki/kubelet.crt"}
+    root, kubelet = "/var/lib/kubelet", {"caFile": "/var/lib/kubelet/pki/kubelet.crt"}
     paths = [f"{root}/{each}" for each in ("pki/kubelet.crt", "config.yaml", "pods-api/pods-api.sock", "pods/uid")]
     assert [host_path(pod(rendered({})), each) for each in paths] == [None] * 4
     template = pod(rendered({"config": {"kubeletConfig": paths[1], "sources": {"kubelet": kubelet, "pods": {}}}}))
     assert [host_path(template, each) for each in paths] == [*paths[:3], None]
+    assert host_path(template, f"{root}/pki/kubelet.key") is None
     assert {"path": paths[1], "type": "File"} in [each.get("hostPath") for each in template["spec"]["volumes"]]
 
 
@@ -71,6 +72,11 @@ def test_agent_gets_only_the_kubelets_files_that_its_settings_name(rendered):
     ("settings", "types"),
     [
         ({"sources": {"apiserver": {"kubeconfig": "ROOT/kubeconfig"}}}, {"kubeconfig": "File", "pki": DIRECTORY}),
+        ({"sources": {"kubelet": {"caFile": "ROOT/pki/a.crt"}}}, {"pki/a.crt": "File"}),
+        (
+            {"sources": {"apiserver": {"kubeconfig": "ROOT/kubeconfig"}, "kubelet": {"caFile": "ROOT/pki/a.crt"}}},
+            {"kubeconfig": "File", "pki": DIRECTORY},
+        ),
         ({"sources": {"kubelet": {"tokenFile": "ROOT/token"}}}, {"token": "File"}),
         ({"kubeletConfig": "ROOT/config", "kubeletConfigDir": "ROOT/a.conf"}, {"config": "File", "a.conf": DIRECTORY}),
         ({"kubeletConfig": "ROOT/a.json/config"}, {"a.json": DIRECTORY}),

@@ -96,12 +96,21 @@ pluginDirectory, mountsHost (whether its pods mount the files of host isolation)
   {{- if eq (first $setting) "kubeconfig" }}{{ $named = append $named (list "directory" (printf "%s/pki" $kubelet)) }}{{ end }}
 {{- end }}
 {{- $entries := dict }}
+{{- $authorities := list }}
 {{- range $named }}
   {{- $parts := trimPrefix (printf "%s/" $kubelet) (last .) | splitList "/" | compact }}
   {{- /* The key says what a path is. Without a type, the kubelet mounts anything, such as a socket. */}}
   {{- $type := regexMatch `^(.+File|certificate|key|kube(let)?[cC]onfig)$` (first .) | ternary "File" "" }}
   {{- if or (rest $parts) (regexMatch `([dD]irectory|Dir)$` (first .)) }}{{ $type = "DirectoryOrCreate" }}{{ end }}
-  {{- with first $parts }}{{ $_ := set $entries . (dict "path" (printf "%s/%s" $kubelet .) "type" $type) }}{{ end }}
+  {{- if eq (first .) "caFile" }}{{ $authorities = append $authorities $parts }}
+  {{- else if $parts }}{{ $_ := set $entries (first $parts) (dict "path" (printf "%s/%s" $kubelet (first $parts)) "type" $type) }}
+  {{- end }}
+{{- end }}
+{{- /* The kubelet's certificate lies beside its keys, so a CA is mounted alone, unless another setting needs its directory. */}}
+{{- range $parts := $authorities }}
+  {{- if and $parts (not (hasKey $entries (first $parts))) }}
+    {{- $_ := set $entries (join "/" $parts) (dict "path" (printf "%s/%s" $kubelet (join "/" $parts)) "type" "File") }}
+  {{- end }}
 {{- end }}
 {{- $_ := set $pool "kubeletPaths" list }}
 {{- range $entries }}{{ $_ := set $pool "kubeletPaths" (append $pool.kubeletPaths .) }}{{ end }}

@@ -33,6 +33,7 @@ def run_check(directory, values):
         ("{cpuManagerPolicy: none, resize: {exclusive: true}}", "resize.exclusive has no effect"),
         ("{cpuManagerPolicy: none, node: {minSharedCPUs: 1}}", "node.minSharedCPUs has no effect"),
         ("enforcement: {nri: {}, unplaced: wait}", "unplaced has no effect without sources.apiserver"),
+        ("sources: {kubelet: {url: 'http://127.0.0.1:10255', caFile: /a}}", "caFile has no effect with plain HTTP"),
         ("queues: {objects: [/a], failOpen: false}", "queues has no effect without queues.enabled: true"),
         ("queues: {enabled: true, apiserver: true}", "queues.apiserver has no effect"),
         ("queues: {enabled: true, ledgerSeconds: 5}", "without queues.stateDirectory"),

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from pinfold.config.resolve import sources as source_settings
-from pinfold.config.resolve.sources import probe_sources, resolve_accountant_connection
+from pinfold.config.resolve.sources import probe_sources, resolve_accountant_connection, resolve_apiserver_connection
 from pinfold.config.schema import Config, ServerSource
+from pinfold.support.kube.access import AccessError
+from pinfold.support.kube.client import HTTPClient
 from tests.harness.certificates import make_ca
 from tests.support.kube.servers import pod_list, served
 
@@ -32,6 +34,41 @@ def test_accepts_kubelet_certificate_for_node_name(tmp_path: Path) -> None:
             config = Config.model_validate({"node": {"name": node}, "sources": {"kubelet": {**kubelet, **named}}})
             ((_, fault),) = probe_sources(config)
             assert (fault is None) is good, str(fault)
+
+
+@pytest.mark.parametrize("server", ["apiserver", "accountant"])
+def test_ca_is_verified_although_verification_is_turned_off(tmp_path: Path, server: str) -> None:
+    own, other = (make_ca(tmp_path, name, "subjectAltName=IP:127.0.0.1") for name in ("own", "other"))
+
+    def get(url: str, ca: Path) -> bytes:
+        section = {"url": url, "caFile": str(ca), "insecureSkipTLSVerify": True}
+        if server == "accountant":
+            settings = resolve_accountant_connection(ServerSource.model_validate(section), {})
+        else:
+            settings = resolve_apiserver_connection(Config.model_validate({"sources": {"apiserver": section}}), {})
+        return HTTPClient(settings).get("/", limit=100)
+
+    with served(lambda asked, to: to.json({}), (own.certificate, own.key)) as part:
+        with pytest.raises(AccessError, match="certificate"):
+            get(part.url, other.certificate)
+        assert part.asked == []
+        assert get(part.url, own.certificate) == b"{}"
+
+
+def test_kubelet_with_another_certificate_gets_no_token_under_the_charts_defaults(tmp_path: Path) -> None:
+    own, other = (make_ca(tmp_path, name, "subjectAltName=IP:127.0.0.1") for name in ("own", "other"))
+    (token := tmp_path / "token").write_text("secret")
+    with served(lambda asked, to: to.json(pod_list()), (own.certificate, own.key)) as part:
+        chart = {"url": part.url, "insecureSkipTLSVerify": True, "tokenFile": str(token)}
+        for ca, tokens in ((other, []), (own, ["secret"])):
+            config = Config.model_validate({"sources": {"kubelet": chart | {"caFile": str(ca.certificate)}}})
+            ((_, fault),) = probe_sources(config, {})
+            assert ([each.token for each in part.asked], fault is None) == (tokens, ca is own)
+
+
+def test_service_accounts_ca_does_not_override_an_explicit_opt_out() -> None:
+    config = Config.model_validate({"sources": {"apiserver": {"insecureSkipTLSVerify": True}}})
+    assert not resolve_apiserver_connection(config, {"KUBERNETES_SERVICE_HOST": "127.0.0.1"}).verifies
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_pod_list_from_another_node_is_reported_and_removes_no_pod() -> None:
 def test_connects_to_loopback_kubelet_with_self_signed_certificate(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="10.0.0.7")
     with served(lambda asked, to: to.json(pod_list(pod("a"))), tls) as part:
-        source = KubeletSource(ConnectionSettings(part.url, verify=False), 0.02).feed
+        source = KubeletSource(ConnectionSettings(part.url, insecure_skip_verify=True), 0.02).feed
         source.start(lambda: None)
         try:
             wait_until(lambda: pod_names(source) == ["a"])

@@ -47,6 +47,18 @@ def test_connects_with_inline_ca_and_token(tmp_path: Path) -> None:
         assert "secret" not in repr(access)
 
 
+@pytest.mark.parametrize("key", ["certificate-authority", "certificate-authority-data"])
+def test_ca_is_verified_although_verification_is_turned_off(tmp_path: Path, key: str) -> None:
+    own, other = (make_ca(tmp_path, name, "subjectAltName=IP:127.0.0.1") for name in ("own", "other"))
+    authority = base64.b64encode(other.certificate.read_bytes()).decode() if "data" in key else str(other.certificate)
+    with served(lambda asked, to: to.json({}), (own.certificate, own.key)) as part:
+        cluster = {"server": part.url, key: authority, "insecure-skip-tls-verify": True}
+        access = read_kubeconfig(write_kubeconfig(tmp_path, cluster, {"token": "secret"}))
+        with pytest.raises(AccessError, match="certificate"):
+            HTTPClient(access).get("/api", limit=100)
+        assert part.asked == []
+
+
 def test_paths_are_relative_to_kubeconfig(tmp_path: Path) -> None:
     user = {"client-certificate": "pki/client.pem", "client-key": "/abs/key.pem"}
     path = write_kubeconfig(tmp_path, {"server": "https://10.0.0.1:6443", "certificate-authority": "ca.crt"}, user)

@@ -99,12 +99,12 @@ def build_connection_settings(
 
     return ConnectionSettings(
         section.url or default_url,
-        ca_file=resolve_path(section.caFile, "ca.crt"),
+        ca_file=resolve_path(section.caFile, "" if section.insecureSkipTLSVerify else "ca.crt"),
         token_file=resolve_path(section.tokenFile, "" if section.clientCertificateFile else "token"),
         client_certificate=resolve_path(section.clientCertificateFile),
         client_key=resolve_path(section.clientKeyFile),
         tls_server_name=section.tlsServerName,
-        verify=not section.insecureSkipTLSVerify,
+        insecure_skip_verify=section.insecureSkipTLSVerify,
         timeout_seconds=section.timeoutSeconds,
     )
 
@@ -160,7 +160,7 @@ def _kubelet_connection_settings(
         found,
         other_name=node_name(config, environment),
         local_addresses=tuple(addresses),
-        checks_port_owner=url.scheme == "http" or not found.verify,
+        checks_port_owner=url.scheme == "http" or not found.verifies,
     )
 
 

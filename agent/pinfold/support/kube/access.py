@@ -55,7 +55,7 @@ class ConnectionSettings:
     token_file: Path | None = None
     client_certificate: Path | None = None
     client_key: Path | None = None
-    verify: bool = True  # False skips TLS verification, which is allowed on loopback only
+    insecure_skip_verify: bool = False  # allowed on loopback only, and ignored if a CA is set
     timeout_seconds: float = 10.0
     ca_data: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
@@ -85,13 +85,18 @@ class ConnectionSettings:
             raise AccessConfigError(
                 f"{self.url}: credentials cannot be sent over plain HTTP", hint="use https, or remove tokenFile"
             )
-        if not self.verify and not local:
+        if not self.verifies and not local:
             raise AccessConfigError(
                 f"{self.url}: TLS verification can be disabled only for loopback addresses",
                 hint="enable TLS verification, and set caFile to the CA that signed the server's certificate",
             )
         if self.proxy:
             proxy_url(self)
+
+    @property
+    def verifies(self) -> bool:
+        """Whether the server's certificate is verified. It always is with a CA, because settings are merged with defaults."""
+        return not self.insecure_skip_verify or self.ca_file is not None or bool(self.ca_data)
 
     @property
     def tls_server_names(self) -> tuple[str, ...]:

@@ -65,7 +65,7 @@ class PortOwnerError(AccessError):
 
     hint = (
         "stop that user's program, which `ss -ltnp` names, and start the kubelet; if the kubelet or a proxy for it runs as "
-        "that user, use https and set sources.kubelet.caFile instead of insecureSkipTLSVerify"
+        "that user, use https and set sources.kubelet.caFile"
     )
 
 
@@ -378,7 +378,7 @@ class HTTPClient:
                 why = "not a regular file" if exists(path) else "no such file"
                 raise AccessError(f"{path}: {why}", hint="check the file paths under `sources` in the configuration")
         try:
-            if access.verify or access.ca_file or access.ca_data:
+            if access.verifies:
                 context = create_tls_client_context(access.ca_file, access.ca_data)
             else:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # without the system's CAs, which take 1 MiB
@@ -386,7 +386,7 @@ class HTTPClient:
             raise AccessError(
                 f"{self._display_url('')}: cannot load the CA certificate: {error.reason or error}"
             ) from error
-        if not access.verify:
+        if not access.verifies:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         self._credentials.load_certificate(context)

@@ -115,7 +115,7 @@ def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry
         token=user.get_string("token"),
         plugin=_parse_exec_plugin(cluster, user) if user.value.get("exec") else None,
         headers=tuple(_build_auth_headers(user)),
-        verify=cluster.value.get("insecure-skip-tls-verify") is not True,
+        insecure_skip_verify=cluster.value.get("insecure-skip-tls-verify") is True,
         tls_server_name=cluster.get_string("tls-server-name"),
         proxy=cluster.get_string("proxy-url") or None,
         account=user.where,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,8 @@ from typing import Any
 import pytest
 
 from pinfold.daemon.control.client import RemoteError
-from tests.harness.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.harness.agents import TWO_SOCKETS, Agent, launched, pod_text, running
+from tests.harness.ports import reserve_port
 from tests.harness.waiting import wait_until
 from tests.support.servers.clients import client, names
 
@@ -25,6 +27,16 @@ def test_pods_are_added_and_removed_with_their_manifests(tmp_path: Path) -> None
         assert status["cpus"]["shared"] == "0-31"
         assert agent.stop() == 0
         agent.until_logged("all pins stay")
+
+
+def test_nothing_reports_readiness_before_every_server_listens(tmp_path: Path) -> None:
+    ports = {"http": {"port": reserve_port()}, "metrics": {"port": reserve_port()}}
+    with launched(Agent(tmp_path, ports, launcher=[str(Path(__file__).with_name("probed_start.py"))])) as agent:
+        lines = [line.removeprefix("probe ") for line in agent.log().splitlines() if line.startswith("probe ")]
+    probes = [json.loads(line) for line in lines]
+    listeners = ["http", "metrics", "control", "nodeService", "podResources"]
+    assert [ready for listening, ready in probes if listening != listeners] == [[], [], []]
+    assert probes[-1] == [listeners, ["systemd", "http", "metrics", "nodeService"]]
 
 
 def test_invalid_manifest_is_reported_and_others_are_admitted(tmp_path: Path) -> None:

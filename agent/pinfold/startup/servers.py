@@ -107,7 +107,9 @@ class AgentServers:
         self.resources.start(daemon.run_first_iteration())
         stack.callback(self.resources.stop)
         self._supervisor.add(self.resources)
-        service = self._start_node_service(stack)
+        # Until every server listens, the probes fail. The node service starts last, because it reports the loop's view.
+        self._health_checks.set("sockets", HealthCheckResult(False, "the servers are starting"))
+        service = self._build_node_service()
         # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
 
         def lazy_metrics_routes(*, is_private: bool) -> Mapping[str, Route]:
@@ -123,19 +125,20 @@ class AgentServers:
             self._start_metrics_server(lazy_metrics_routes(is_private=False), stack)
         control = stack.enter_context(ControlServer(Path(self._config.control.socket), daemon.call))
         self._supervisor.add(control)
+        if service is not None:
+            self._supervisor.start(service)
+            stack.callback(service.stop)
+        self._health_checks.set("sockets", HealthCheckResult(True))
 
-    def _start_node_service(self, stack: ExitStack) -> NodeService | None:
+    def _build_node_service(self) -> NodeService | None:
         config = self._config
         if not config.nodeService.socket:
             return None
         from pinfold.status.node_service import NodeService
 
-        service = NodeService(
+        return NodeService(
             self._loop, node_service_socket_access(config), self.views, node_name(config), build_node_identity(config)
         )
-        self._supervisor.start(service)
-        stack.callback(service.stop)
-        return service
 
     def _start_http_server(self, daemon: Daemon, metrics_routes: Mapping[str, Route], stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""

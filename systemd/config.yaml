@@ -45,8 +45,8 @@ enforcement:
   onKubeletPolicy: observe
   # On a Kubernetes node, containers start only once their cpuset is applied. The runtime must have NRI enabled.
   nri: {}
-  # On a Kubernetes node, a pod waits if no exclusive CPUs are free, instead of starting in the shared pool.
-  #unplaced: wait
+  # On a Kubernetes node, a pod waits if no exclusive CPUs are free. With share, it starts in the shared pool.
+  #unplaced: share
   # Other services leave the CPUs of pins by default. With true, interrupts and workqueues leave too, and so does the host of
   # a Kubernetes node. With false, nothing leaves. See `pinfold docs host-isolation`.
   #hostIsolation: true

@@ -42,8 +42,7 @@ config:
       tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
     apiserver: {} # watches pods, so that CPUs are allocated before the kubelet starts a pod
   enforcement:
-    nri: {} # containers start once their cpuset is applied
-    unplaced: wait # a pod without free CPUs does not start; `share` runs it in the shared pool
+    nri: {} # containers start once their cpuset is applied, so a pod without free CPUs waits; see `unplaced`
     onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
     # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the required host paths.
     # false restores the node's settings, and keeps the mounts; see `pinfold docs host-isolation`.

@@ -10,7 +10,6 @@ data:
         socket: /var/run/nri/nri.sock
       onKubeletPolicy: observe
       runtimeEndpoint: /run/containerd/containerd.sock
-      unplaced: wait
     kubeReserved:
       cpu: "1"
     metrics:

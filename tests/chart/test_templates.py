@@ -45,7 +45,8 @@ def test_default_values_are_valid_on_every_fixture_machine(rendered):
     machines = [path.parent for path in (ROOT / "fixtures/sysfs").glob("*/sys")]
     assert len(machines) > 1
     assert {len(build_local_rules(defaults, each).managers.cpu.reserved) for each in machines} == {1}
-    assert (defaults.enforcement.unplaced, defaults.reports.kubernetes.events) == ("wait", True)
+    assert defaults.enforcement.nri is not None
+    assert defaults.reports.kubernetes.events
 
 
 @pytest.mark.parametrize(
@@ -68,7 +69,7 @@ def test_distribution_preset_sets_host_paths_in_agent_and_cleanup_pods(rendered,
 
 
 def test_node_pools_select_disjoint_nodes_and_inherit_unset_values(rendered):
-    own = {"reservedSystemCPUs": "0,64", "enforcement": {"nri": None, "unplaced": "share"}}
+    own = {"reservedSystemCPUs": "0,64", "enforcement": {"nri": None}}
     own["reports"] = {"kubernetes": {"events": False}}
     pools = {"large": {"labelValues": ["m.metal", "c.metal"], "config": own}, "edge": {"distribution": "k3s"}}
     objects = rendered({"poolLabel": "type", "pools": pools})

@@ -93,6 +93,7 @@ def gated_node(
                 "parent": f"{parent}/pinfold",
                 "kubeletCgroupRoot": f"/{parent}",
                 "periodSeconds": period,
+                "unplaced": "share",
                 "nri": {"socket": str(runtime.nri_socket), "waitSeconds": 1.0, "required": required} if gate else None,
             }
             config: dict[str, Any] = {

@@ -108,7 +108,8 @@ def test_mistake_that_the_schema_accepts_is_named_in_the_notes(request, tmp_path
 
 @pytest.mark.real
 def test_values_without_effect_and_settings_that_stop_the_agents_are_named_in_the_notes(tmp_path):
-    config = {"memoryManagerPolicy": "Static", "enforcement": {"nri": None}, "queues": {"failOpen": False}}
+    enforcement = {"nri": None, "unplaced": "wait"}
+    config = {"memoryManagerPolicy": "Static", "enforcement": enforcement, "queues": {"failOpen": False}}
     values = {
         "priorityClassName": "high",
         "scheduler": {"namespacePolicy": True},

@@ -23,7 +23,7 @@ def write_static_pod(path: Path) -> Path:
     config = yaml.safe_load(CONFIG) | {"reports": None, "kubeReserved": None, "metrics": {"address": "127.0.0.1"}}
     config["sources"]["apiserver"] = None
     config["sources"]["kubelet"] |= {"insecureSkipTLSVerify": None, "tokenFile": None}
-    del config["sources"]["manifests"]
+    del config["sources"]["manifests"], config["enforcement"]["unplaced"]
     config["enforcement"]["hostIsolation"] = True
     values = path.with_suffix(".values")
     values.write_text(json.dumps({"config": config}))

@@ -48,6 +48,7 @@ sources:
   kubelet: {url: "http://127.0.0.1:10255", timeoutSeconds: 60}
 enforcement:
   nri: {waitSeconds: 10, startupSeconds: 30}
+  unplaced: share
 """
 FILES = {
     "/etc/containerd/config.toml": f"""\

@@ -121,7 +121,7 @@ pools.{{ $pool.name }} has no node yet, because none has the label {{ $.Values.p
   (list (and $config.topologyManagerPolicyOptions (not $isAligned)) "topologyManagerPolicyOptions has no effect with topologyManagerPolicy: none; set another policy")
   (list (and $config.queues (not ($config.queues).enabled) (not ($config.reports).accountant)) "queues does not configure the chart's accountant; use accountant.enabled and accountant.config")
   (list (and $isStatic (not $config.reservedMemory) (not $config.kubeletConfig)) "memoryManagerPolicy: Static stops the agents from starting without reservedMemory; set that too")
-  (list (and (eq (toString $enforcement.unplaced) "wait") (or (not $hasNRI) (eq (toString $enforcement.backend) "none"))) "enforcement.unplaced: wait stops the agents from starting without NRI or a backend; set unplaced: share")
+  (list (and (eq (toString $enforcement.unplaced) "wait") (or (not $hasNRI) (eq (toString $enforcement.backend) "none"))) "enforcement.unplaced: wait stops the agents from starting without NRI or a backend; remove it")
   (list (and $enforcement.restartUnpinned (not $hasNRI)) "enforcement.restartUnpinned stops the agents from starting without NRI; set nri: {}") }}
   {{- if first . }}
 {{ $path }}.{{ last . }}

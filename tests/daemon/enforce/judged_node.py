@@ -78,8 +78,8 @@ def configure(folder, machine, unplaced="share", **settings):
         "cgroupRoot": str(folder / "cgroup"),
         "runtimeEndpoint": str(folder / "cri.sock"),
         "nri": {"socket": str(folder / "nri.sock")},
-        "unplaced": unplaced,
         "periodSeconds": 3600,
+        **({"unplaced": unplaced} if unplaced else {}),
     }
     return Config.model_validate(
         {

@@ -57,7 +57,7 @@ def test_owner_is_told_once_if_a_pod_starts_without_waiting(tmp_path, default, i
         assert [(each.pod.uid, each.warning) for each in told] == [("large", True)] * is_told
 
 
-def test_unplaced_container_starts_in_shared_pool_by_default(tmp_path):
+def test_unplaced_container_starts_in_shared_pool_with_share(tmp_path):
     with gated(tmp_path) as node:
         node.list_pod(LARGE)
         assert create_container(node).code == 0

@@ -16,6 +16,7 @@ from pinfold.policies.node_fit import OutOfResource
 from tests.docs.room_recipe import find_room
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.occupancy.cluster.agents import Worker
 from tests.policies.cpu_machines import regular
 from tests.policies.node_fit import check_fit_beside
@@ -41,7 +42,7 @@ def kubelet_admits(worker, pod):
 
 def is_pinned(worker, cpus, memory):
     pod = named("new", guaranteed(str(cpus), memory))
-    return kubelet_admits(worker, pod) and admit_pod(worker.managers, None, worker.state, pod).admitted
+    return kubelet_admits(worker, pod) and admit_pod(snapshot_of(worker.managers, None, worker.state), pod).admitted
 
 
 @pytest.mark.sampled(every=5)

@@ -1,4 +1,4 @@
-"""Builds the value that stands for a node in `explain`."""
+"""Builds the value that stands for a node in `admit_pod` and `explain`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,18 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 
 
-def snapshot_of(managers: Managers, capacity: NodeCapacity, state: State, **facts: Any) -> NodeSnapshot:
-    """Return a running node without devices, queues or waiting pods, unless `facts` has other values."""
+def snapshot_of(managers: Managers, capacity: NodeCapacity | None, state: State, **facts: Any) -> NodeSnapshot:
+    """Return a running node without devices, queues or waiting pods, unless `facts` has other values.
+
+    capacity: None for the node as a pod finds it that a kubelet has admitted.
+    """
     plain = NodeSnapshot(
         managers=managers,
         capacity=capacity,
         state=state,
         hugepages=None,
         is_paused=False,
+        is_standalone=capacity is not None,
         devices=NO_DEVICES,
         rejected=(),
         queue_label=QUEUE_LABEL,

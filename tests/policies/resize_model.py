@@ -38,6 +38,7 @@ from pinfold.reconcile.observation import Observation
 from tests.harness.machines import read_machine
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import amounts, app, guaranteed, init, sized
+from tests.harness.snapshots import snapshot_of
 from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import EXCLUSIVE, capacity
@@ -217,7 +218,7 @@ class Model:
             requested = report.totals["memory"].number if "memory" in report.totals else 0
             if cpus and size != 0 and requested < self.capacity.allocatable["memory"].number:
                 verdict = admit_pod(
-                    self.managers, fit, self.state, named("probe", guaranteed(str(cpus), str(size or 1)))
+                    snapshot_of(self.managers, fit, self.state), named("probe", guaranteed(str(cpus), str(size or 1)))
                 )
                 assert verdict.admitted, f"{zone}: {verdict.message}"
 

@@ -21,6 +21,7 @@ from pinfold.policies.topologymanager.devices import DeviceHints
 from pinfold.policies.topologymanager.hints import Hint
 from tests.harness.nodes import GIB, admitted, memory_of, named, node
 from tests.harness.pods import guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.admission.strategies import histories, play
 from tests.policies.cpu_machines import regular
 
@@ -86,7 +87,7 @@ def test_memory_not_yet_released_by_scale_down_is_unavailable() -> None:
     late = named("late", guaranteed("1", "5Gi"))
     for resize, where in ((Resize(ResizeState.ERROR, actual=large), 1), (Resize(), 0)):
         state = State(Epoch(1, "a"), grants=grants, pods={"db": PodRecord(small, resize=resize)})
-        after = admit_pod(managers, None, state, late).grants
+        after = admit_pod(snapshot_of(managers, None, state), late).grants
         assert memory_of(after, "late") == f"app=5@{where}"
         tables = [each.memory["memory"] for _, each in sorted(after.memory.machine.items())]
         assert [table.free + table.reserved for table in tables] == [7 * GIB, 8 * GIB]

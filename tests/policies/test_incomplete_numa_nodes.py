@@ -32,6 +32,7 @@ from pinfold.topology.sysfs.reader import read_topology
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.harness.cgroup_paths import pod_cgroup
 from tests.harness.nodes import admitted
+from tests.harness.snapshots import snapshot_of
 from tests.harness.states import EPOCH
 from tests.policies.nodes import GIB, machine, managers, pod
 from tests.topology.sysfs.sysfs_machines import FIXTURES, gb200_like
@@ -59,14 +60,14 @@ EMPTY_CHANNELS = with_memory({0: "0-3", 1: "4-7"}, {0: 8, 1: 0})
 def test_memory_without_cpus_is_allocated_last_on_a_node_with_devices(node, devices, memory, expected, policy) -> None:
     now = managers(node, memory_policy="Static", topology_policy=policy)
     state, known = State(EPOCH, grants=fresh(now)), PodDevices({}, {"example.com/gpu": devices})
-    grants = admit_pod(now, None, state, pod("web", cpu="500m", memory=memory), devices=known).grants
+    grants = admit_pod(snapshot_of(now, None, state), pod("web", cpu="500m", memory=memory), devices=known).grants
     assert node_ids(nodes_of(grants.memory.entries["web"]["app"])) == (expected,)
 
 
 def test_cpus_without_memory_are_allocated_last_on_a_node_with_devices() -> None:
     now = managers(EMPTY_CHANNELS, topology_policy="single-numa-node")
     state, known = State(EPOCH, grants=fresh(now)), PodDevices({}, {"example.com/nic": (1,)})
-    grants = admit_pod(now, None, state, pod("db", cpu="2"), devices=known).grants
+    grants = admit_pod(snapshot_of(now, None, state), pod("db", cpu="2"), devices=known).grants
     assert numa_nodes_of(EMPTY_CHANNELS.topology, grants.cpu.held_by("db")) == 0b1
 
 

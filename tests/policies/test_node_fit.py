@@ -14,6 +14,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity, OutOfResource, PodAmounts, in_words
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, guaranteed, init, sized
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.policies.node_fit import check_fit_beside
 
@@ -109,8 +110,8 @@ def test_pod_is_rejected_if_requests_exceed_allocatable_resources(
 def test_admission_does_not_count_a_pod_twice() -> None:
     managers, pod = node(regular(8)), named("p", app("cpu=7"))
     state = replace(EMPTY_STATE, grants=fresh(managers), pods={"p": PodRecord(pod)})
-    assert admit_pod(managers, ROOM, state, pod).admitted
-    assert admit_pod(managers, ROOM, state, named("q", app("cpu=7"))).reason == "OutOfcpu"
+    assert admit_pod(snapshot_of(managers, ROOM, state), pod).admitted
+    assert admit_pod(snapshot_of(managers, ROOM, state), named("q", app("cpu=7"))).reason == "OutOfcpu"
 
 
 def test_cached_requests_are_recomputed_when_pod_changes() -> None:

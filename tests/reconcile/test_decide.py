@@ -17,6 +17,7 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import start_container
 from tests.harness.nodes import memory_of, named, node
 from tests.harness.pods import app, guaranteed, init, sized
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.reconciling import ROOM, A, B, C, Node
 
@@ -100,7 +101,7 @@ def test_restart_at_any_point_yields_same_state() -> None:
 def test_first_failed_check_determines_rejection_reason(pod: Pod, reason: str) -> None:
     room = NodeCapacity({}, {**ROOM.allocatable, "cpu": Quantity.of(7)})
     here = Node(room=room)
-    verdict = admit_pod(here.managers, here.room, here.state, pod)
+    verdict = admit_pod(snapshot_of(here.managers, here.room, here.state), pod)
     assert verdict.reason == reason
     assert verdict.rule
     assert verdict.grants is here.state.grants

@@ -13,6 +13,7 @@ from pinfold.pods.lint.findings import LintFinding, LintSeverity
 from pinfold.reconcile.manifest_edits import keep_running
 from tests.harness.nodes import admitted, named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.reconciling import ROOM
 
@@ -40,7 +41,7 @@ def edited_manifest(pod: Pod, source: str = "manifests") -> DesiredPod:
 )
 def test_pod_keeps_running_while_edited_manifest_is_rejected(pod: Pod, why: str) -> None:
     wanted, problems = keep_running(
-        MANAGERS, ROOM, state_with_running_pods(), [edited_manifest(pod), edited_manifest(OTHER)]
+        snapshot_of(MANAGERS, ROOM, state_with_running_pods()), [edited_manifest(pod), edited_manifest(OTHER)]
     )
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old"), (replace(OTHER, uid=""), "new")]
     assert len(problems) == 1
@@ -54,20 +55,21 @@ def test_misspelled_key_does_not_terminate_pod() -> None:
         "unknown-field", LintSeverity.ERROR, "spec.containers[0].resource", "", "did you mean resources?"
     )
     wanted, problems = keep_running(
-        MANAGERS, ROOM, state_with_running_pods(), [replace(edited_manifest(named("a", app())), findings=(finding,))]
+        snapshot_of(MANAGERS, ROOM, state_with_running_pods()),
+        [replace(edited_manifest(named("a", app())), findings=(finding,))],
     )
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old")]
     assert problems[0].endswith(
         "was rejected: spec.containers[0].resource: did you mean resources? (correct or restore the manifest)"
     )
     noted = replace(edited_manifest(named("a", app())), findings=(replace(finding, severity=LintSeverity.NOTE),))
-    assert keep_running(MANAGERS, ROOM, state_with_running_pods(), [noted]) == ([noted], ())
+    assert keep_running(snapshot_of(MANAGERS, ROOM, state_with_running_pods()), [noted]) == ([noted], ())
 
 
 def test_edit_validation_counts_current_pod_resources_as_free() -> None:
     wanted = [edited_manifest(named("a", guaranteed("5")))]  # with the three CPUs that the pod has now
-    assert keep_running(MANAGERS, ROOM, state_with_running_pods(), wanted) == (wanted, ())
-    _, problems = keep_running(MANAGERS, ROOM, state_with_running_pods(), wanted, is_paused=True)
+    assert keep_running(snapshot_of(MANAGERS, ROOM, state_with_running_pods()), wanted) == (wanted, ())
+    _, problems = keep_running(snapshot_of(MANAGERS, ROOM, state_with_running_pods(), is_paused=True), wanted)
     assert "while the agent is paused" in problems[0]
 
 
@@ -78,6 +80,9 @@ def test_only_edits_of_running_pods_are_validated() -> None:
         state_with_running_pods(source="apiserver"),
         State(Epoch(1, "0" * 16)),
     ):
-        assert keep_running(MANAGERS, ROOM, state, [wrong]) == ([wrong], ())
+        assert keep_running(snapshot_of(MANAGERS, ROOM, state), [wrong]) == ([wrong], ())
     listed = edited_manifest(named("a"), source="kubelet")
-    assert keep_running(MANAGERS, ROOM, state_with_running_pods(source="kubelet"), [listed]) == ([listed], ())
+    assert keep_running(snapshot_of(MANAGERS, ROOM, state_with_running_pods(source="kubelet")), [listed]) == (
+        [listed],
+        (),
+    )

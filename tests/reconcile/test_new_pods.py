@@ -22,6 +22,7 @@ from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.reconciling import ROOM, A, B, C, Node, pod_without_uid
 
@@ -272,7 +273,7 @@ def test_each_rejection_reason_is_logged_once_during_pod_churn(
         news = now.reason not in told.setdefault(cpus, set())
         assert ("refused c" in happened) is news
         told[cpus].add(now.reason)
-        assert now.reason == admit_pod(here.managers, SMALL, here.state, now.pod).reason
+        assert now.reason == admit_pod(snapshot_of(here.managers, SMALL, here.state), now.pod).reason
         assert now.earlier_reasons <= told[cpus] <= OTHERS.keys()
 
 

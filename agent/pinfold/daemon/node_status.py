@@ -123,6 +123,7 @@ class NodeStatus:
             waiting=self._waiting,
             queue_label=manager.rules.options.queue_label,
             read_hugepages=manager.rules.options.free_hugepages,
+            has_manifests=manager.rules.options.manifests is not None,
             root=manager.rules.options.root,
             paused=manager.mode is not Mode.RUNNING,
             released=manager.mode is Mode.RELEASED,

@@ -29,7 +29,7 @@ from pinfold.support.parsing.fields import Field
 
 def encode_snapshot(node: NodeSnapshot) -> dict[str, Any]:
     """Encode a snapshot as JSON values. The format is internal: only the same version of pinfold decodes it."""
-    machine, devices = node.managers.machine, node.devices
+    machine, devices, hugepages = node.managers.machine, node.devices, node.hugepages
     return {
         "machine": topology_record(machine)["input"],
         "memoryBytes": machine.memory_bytes,
@@ -40,9 +40,10 @@ def encode_snapshot(node: NodeSnapshot) -> dict[str, Any]:
         "allocatable": encode_resources(node.capacity.allocatable),
         "hasKubelet": node.capacity.has_kubelet,
         "state": state_format.encode(node.state).decode(),
-        "hugepages": node.hugepages
-        and [node.hugepages.rule, [[key, dict(each)] for key, each in node.hugepages.free.items()]],
+        "hugepages": hugepages
+        and [hugepages.rule, [[key, dict(each)] for key, each in hugepages.free.items()], sorted(hugepages.running)],
         "paused": node.is_paused,
+        "standalone": node.is_standalone,
         "queueLabel": node.queue_label,
         "rejected": [[encode_stored_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
         "devices": {
@@ -86,8 +87,10 @@ def decode_snapshot(fields: JSONObject) -> NodeSnapshot:
         managers=start(machine, config),
         capacity=NodeCapacity(*amounts, has_kubelet=fields["hasKubelet"]),
         state=state_format.decode(fields["state"].encode()),
-        hugepages=hugepages and FreeHugepages(FreeHugepagesRule(hugepages[0]), dict(hugepages[1])),
+        hugepages=hugepages
+        and FreeHugepages(FreeHugepagesRule(hugepages[0]), dict(hugepages[1]), frozenset(hugepages[2])),
         is_paused=fields["paused"],
+        is_standalone=fields["standalone"],
         devices=NodeDevices(
             pods={uid: each.mapping(decode_device_nodes) for uid, each in root["devices"]["pods"].entries()},
             allocatable=None

@@ -8,6 +8,10 @@ from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import CPU, MEMORY
 
+PAUSED = "Paused"
+PAUSED_MESSAGE = "no new exclusive CPUs or memory are allocated while the agent is paused"
+PAUSED_HINT = "resume with `pinfold pause --off`"
+
 
 @dataclass(frozen=True, slots=True)
 class LackOfRoom:
@@ -35,6 +39,16 @@ class RejectionError(AgentError):
         self.shortage = shortage
         if rule:
             self.rule = rule
+
+
+class PausedError(RejectionError):
+    """The pod fits, but the agent is paused."""
+
+    reason = PAUSED
+    rule = "a paused agent admits only pods that need no exclusive CPUs or pinned memory"
+
+    def __init__(self) -> None:
+        super().__init__(PAUSED_MESSAGE, hint=PAUSED_HINT)
 
 
 class SMTAlignmentError(RejectionError):

@@ -16,7 +16,6 @@ from pinfold.model.text.kubelet_texts import describe_cause
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.differences import Difference, Reason
-from pinfold.policies.grants import holds
 from pinfold.policies.pods.cpu_preferences import change_record
 from pinfold.policies.pods.metadata import with_queue_metadata_of
 from pinfold.policies.pods.qos import pod_qos
@@ -28,9 +27,6 @@ from pinfold.policies.resize_reservations import waiting_target
 
 PINS_KEPT = str(Reason.PINS_KEPT)
 RESIZE_SHORT = str(Reason.RESIZE_SHORT)
-PAUSED = "Paused"
-PAUSED_MESSAGE = "no new exclusive CPUs or memory are allocated while the agent is paused"
-PAUSED_HINT = "resume with `pinfold pause --off`"
 CRITICAL_PRIORITY = 2_000_000_000  # Kubernetes' SystemCriticalPriority, the priority of system-cluster-critical
 _CRITICAL_CLASSES = ("system-cluster-critical", "system-node-critical")
 _MIRROR = "kubernetes.io/config.mirror"  # the kubelet never runs a Pod object that has this annotation
@@ -47,16 +43,6 @@ def is_static_pod(pod: Pod) -> bool:
 def is_critical_pod(pod: Pod) -> bool:
     """Return whether the pod has a system-critical priority."""
     return (pod.priority or 0) >= CRITICAL_PRIORITY or pod.priority_class_name in _CRITICAL_CLASSES
-
-
-def paused(verdict: AdmissionResult) -> AdmissionResult:
-    """Turn a successful admission into a rejection, because a paused agent allocates no exclusive resources."""
-    return replace(verdict, admitted=False, reason=PAUSED, message=PAUSED_MESSAGE, hint=PAUSED_HINT)
-
-
-def reject_if_exclusive(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
-    """Return the verdict of a paused agent on a new pod: a rejection if the pod would get exclusive resources."""
-    return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
 
 
 def unplaced(verdict: AdmissionResult) -> PodProblem:

@@ -18,7 +18,8 @@ from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.overflow import find_missing_bytes
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
-from pinfold.reconcile.beside_kubelet import PAUSED, is_critical_pod, is_static_pod
+from pinfold.policies.rejection import PAUSED
+from pinfold.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from pinfold.reconcile.devices.assigned import DEVICES_AWAITED
 from pinfold.reconcile.observation import Observation
 

@@ -12,17 +12,14 @@ from dataclasses import replace
 from operator import methodcaller
 
 from pinfold.model.problems import Problem, ProblemKind
-from pinfold.model.state import PodPhase, PodRecord, State
+from pinfold.model.state import PodPhase, PodRecord
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.admission.rejection_hints import with_referral
-from pinfold.policies.grants import holds, remove
-from pinfold.policies.managers import Managers
-from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
-from pinfold.reconcile.beside_kubelet import paused
 from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.reconcile.wanted_pods import goes_on
@@ -31,13 +28,7 @@ _MAX_PIDS = 20  # in one message
 
 
 def keep_running(
-    managers: Managers,
-    node: NodeCapacity,
-    state: State,
-    wanted: Iterable[DesiredPod],
-    *,
-    is_paused: bool = False,
-    handlers: Handlers = (),
+    node: AdmissionNode, wanted: Iterable[DesiredPod], handlers: Handlers = ()
 ) -> tuple[list[DesiredPod], tuple[Problem, ...]]:
     """Return the desired pods, keeping the running version of any pod whose edited manifest would be rejected.
 
@@ -46,7 +37,7 @@ def keep_running(
     """
     if not wanted:
         return [], ()
-    running = {record.pod.namespaced_name: record for record in state.pods.values()}
+    running = {record.pod.namespaced_name: record for record in node.state.pods.values()}
     kept: list[DesiredPod] = []
     rejected: list[Problem] = []
     for desired in wanted:
@@ -66,16 +57,11 @@ def keep_running(
             kept.append(_revert_to_running_pod(desired, record))
             rejected.append(describe_rejected_edit(name, mistakes))
             continue
-        uid = record.pod.uid
-        others = {other: held for other, held in state.pods.items() if other != uid}
-        without = replace(state, pods=others, grants=remove(managers, state.grants, uid))
-        pod = replace(desired.pod, uid=uid)
-        result = admit_pod(managers, node, without, pod)
+        pod = replace(desired.pod, uid=record.pod.uid)
+        result = admit_pod(node.without([pod.uid]), pod)
         if not result.admitted:
             result = with_referral(result, "FILE")
-        elif is_paused and holds(result.grants, uid):
-            result = paused(result)
-        rejection = ask(handlers, methodcaller("check_replacement", state, pod)) if result.admitted else result
+        rejection = ask(handlers, methodcaller("check_replacement", node.state, pod)) if result.admitted else result
         if rejection is None:
             kept.append(desired)
             continue

@@ -11,10 +11,12 @@ from pinfold.model.pod import Pod
 from pinfold.model.resource_claims import ClaimedDevice
 from pinfold.model.state import PodProblem, PodRecord, StartCPUs, State
 from pinfold.pods.desired import DesiredPod
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import INVALID_POD
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
+from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError
 
 ContainerKey = tuple[str, str]  # pod UID, container name
@@ -176,6 +178,22 @@ class Observation:
     given_to_pin: Mapping[str, Collection[str]] = field(default_factory=dict)
     # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
     instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, node: AdmissionNode, devices: NodeDevices) -> Observation:
+        """Return the inputs for a trial reconciliation on this node. This is the reverse of `describe_node`."""
+        return cls(hugepages=node.hugepages, paused=node.is_paused, devices=devices)
+
+    def describe_node(self, managers: Managers, capacity: NodeCapacity, state: State) -> AdmissionNode:
+        """Return the node on which the agent admits a manifest pod."""
+        return AdmissionNode(
+            managers=managers,
+            capacity=capacity,
+            state=state,
+            hugepages=self.hugepages,
+            is_paused=self.paused,
+            is_standalone=True,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,11 +29,11 @@ from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
 from pinfold.policies.pods.qos import pod_qos
+from pinfold.policies.rejection import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.policies.resize.decide import ResizeResult, check_resize
 from pinfold.policies.resize.pinned import ResizeRejectionError, check_cpu_counts
 from pinfold.policies.resize.state import answered, edited, same_sizes
 from pinfold.policies.start_cpus import with_start_cpus
-from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.granted_preferences import (
     follow_preferences,
     has_new_preferences,

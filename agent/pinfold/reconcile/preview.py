@@ -7,17 +7,16 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from pinfold.model.devices import NO_DEVICES, NodeDevices
+from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import Pod
 from pinfold.model.state import Grants, PodRecord, Resize, ResizeState, State
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.managers import Managers
-from pinfold.policies.node_fit import NodeCapacity
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.rejection import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.policies.resize.state import answered, edited
 from pinfold.policies.start_cpus import describe_new_displacements
-from pinfold.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.devices.assigned import alignment_notes
 from pinfold.reconcile.granted_preferences import has_new_preferences
 from pinfold.reconcile.observation import Observation, ReconciliationScope
@@ -86,22 +85,14 @@ def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:
 
 
 def preview_resize(
-    managers: Managers,
-    node: NodeCapacity,
-    state: State,
-    record: PodRecord,
-    pod: Pod,
-    *,
-    is_paused: bool = False,
-    handlers: Handlers = (),
-    fingerprint: str = "",
-    devices: NodeDevices = NO_DEVICES,
+    node: AdmissionNode, devices: NodeDevices, record: PodRecord, pod: Pod, *, fingerprint: str, handlers: Handlers = ()
 ) -> ResizePreview:
     """Simulate an in-place resize of a running pod to the resources of `pod`.
 
     fingerprint: that of the edited manifest. Only that of a pin counts, because its other fields also change in place.
     """
-    uid = record.pod.uid
+    managers, state, uid = node.managers, node.state, record.pod.uid
+    assert node.capacity is not None
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if not admitted_by_kubelet(record.source):
         desired = replace(desired, labels=pod.labels, annotations=pod.annotations, facts=pod.facts)
@@ -111,7 +102,7 @@ def preview_resize(
         kubelet = replace(managers, cpu=None, memory=None)
         from pinfold.policies.resize.decide import decide_resize
 
-        verdict = decide_resize(kubelet, node, Grants(), state.pods, record, desired)
+        verdict = decide_resize(kubelet, node.capacity, Grants(), state.pods, record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
@@ -119,10 +110,10 @@ def preview_resize(
         DesiredPod(desired, record.source, fingerprint if fingerprint and is_host_workload(uid) else record.fingerprint)
     ]
     scope = ReconciliationScope(managers, state, wanted, wanted, [uid])
-    seen = Observation(wanted, paused=is_paused, devices=devices, scope=scope)
+    seen = replace(Observation.of(node, devices), wanted=wanted, scope=scope)
     from pinfold.reconcile.decide import decide
 
-    plan = decide(managers, node, state, seen, {}, retry=True, handlers=handlers)
+    plan = decide(managers, node.capacity, state, seen, {}, retry=True, handlers=handlers)
     after = plan.state
     for rejected in plan.refused.values():
         return ResizePreview(ResizeOutcome.INFEASIBLE, after, rejected.reason, rejected.message, rejected.hint)

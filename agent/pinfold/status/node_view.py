@@ -22,7 +22,7 @@ from pinfold.model.occupancy import BoundPod, PendingPod
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, select_for_pods
 from pinfold.model.queue import QUEUE_LABEL
-from pinfold.model.state import Epoch, State
+from pinfold.model.state import Epoch, PodPhase, State
 from pinfold.model.status_keys import Status
 from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.occupancy.rules.report import OccupancyMaker
@@ -66,6 +66,7 @@ class NodeView(AgentRuntimeStatus):
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
     queue_label: str = QUEUE_LABEL
     read_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the kernel's counts change without a new view
+    has_manifests: bool = True  # whether the agent reads a manifest directory
     root: Path = Path("/")  # contains the sys/ in which devices are looked up
     preview: NodeView | None = field(default=None, compare=False)  # see `pinfold.daemon.publish.preview`
 
@@ -130,12 +131,16 @@ class NodeView(AgentRuntimeStatus):
 
         asks_queues: whether to read the queues, which may wait for an accountant.
         """
+        if (hugepages := self.read_hugepages()) is not None:
+            running = [uid for uid, record in self.state.pods.items() if record.phase is PodPhase.RUNNING]
+            hugepages = replace(hugepages, running=frozenset(running))
         return NodeSnapshot(
             managers=replace(self.managers, before_trial=pause_or_stop),  # a search ends when its client has gone
             capacity=self.capacity,
             state=self.state,
-            hugepages=self.read_hugepages(),
+            hugepages=hugepages,
             is_paused=self.paused,
+            is_standalone=self.has_manifests or not self.capacity.has_kubelet,
             devices=self.devices,
             rejected=tuple(rejection for rejection in self.rejected.values() if rejection.claims_room),
             queue_label=self.queue_label,

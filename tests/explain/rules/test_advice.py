@@ -61,7 +61,7 @@ class Case:
             size = self.random.randint(1, max(1, self.cpus // self.random.choice((1, 2, 4))))
             pod = named(f"p{number}", guaranteed(str(size), f"{self.random.choice((1, 1, 2, 5, 12))}Gi"))
             if self.admits(pod):
-                grants = admit_pod(self.managers, self.room, self.state, pod).grants
+                grants = admit_pod(snapshot_of(self.managers, self.room, self.state), pod).grants
                 self.state = replace(self.state, grants=grants, pods={**self.state.pods, pod.uid: PodRecord(pod)})
             else:
                 yield pod, explain(snapshot_of(self.managers, self.room, self.state), pod).encoded
@@ -72,7 +72,7 @@ class Case:
             grants = remove(self.managers, grants, uid)
         left = {uid: record for uid, record in self.state.pods.items() if uid not in gone}
         managers = self.with_policy(policy) if policy else self.managers
-        return admit_pod(managers, self.room, replace(self.state, grants=grants, pods=left), pod).admitted
+        return admit_pod(snapshot_of(managers, self.room, replace(self.state, grants=grants, pods=left)), pod).admitted
 
 
 def with_amount(pod: Pod, resource: str, amount: int) -> Pod:
@@ -147,8 +147,8 @@ class Host:
         return told
 
     def admit(self, pod, devices):
-        result = admit_pod(self.managers, None, self.state, pod, devices=devices)
-        return advised(self.managers, None, self.state, pod, result, devices)
+        result = admit_pod(snapshot_of(self.managers, None, self.state), pod, devices=devices)
+        return advised(snapshot_of(self.managers, None, self.state), pod, result, devices)
 
 
 def shaped(shape, cpus):
@@ -245,7 +245,7 @@ def test_hint_names_the_small_pod_that_keeps_memory_from_spanning_numa_nodes(pol
 def test_search_for_a_size_is_bounded():
     host, trials = Host(), []
     pod = named("wide", *(guaranteed("40", name=f"c{number}") for number in range(70)))
-    rejection = admit_pod(host.managers, host.room, host.state, pod)
+    rejection = admit_pod(snapshot_of(host.managers, host.room, host.state), pod)
 
     def reject(grants, candidate):
         trials.append(candidate)

@@ -14,6 +14,7 @@ from pinfold.model.devices import NodeDevices
 from pinfold.policies.managers import start
 from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.agents import pod_text, running
+from tests.harness.snapshots import snapshot_of
 from tests.harness.start_gate import gated
 from tests.harness.state_managers import rules
 from tests.policies.nodes import machine, managers, pod
@@ -112,7 +113,9 @@ def test_each_remedy_ends_the_resize(seeds):
             model.request(model.build(name, 6, 0.1))
             devices = NodeDevices(model.devices, {GPU: tuple(1 << node for node in model.nodes)})
             finder = RemedyFinder(
-                model.managers, model.capacity, model.state, devices, is_paused=False, rejected=model.refused.values()
+                snapshot_of(model.managers, model.capacity, model.state, is_paused=False),
+                devices,
+                rejected=model.refused.values(),
             )
             remedies = finder.find(name)
             assert bool(remedies.hint) == lacks_its_size(model, name), (seed, name)

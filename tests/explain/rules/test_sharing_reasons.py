@@ -31,6 +31,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers, start
 from tests.harness.nodes import PODS_ON, admitted, machine, named, node
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 
 MACHINE = machine(regular(64))
@@ -88,7 +89,7 @@ def admit_on_empty_node(config: Json, spec: Json) -> tuple[Managers, Pod, Admiss
     return (
         managers,
         wanted.pod,
-        admit_pod(managers, None, State(Epoch(0, "0" * 16), grants=fresh(managers)), wanted.pod),
+        admit_pod(snapshot_of(managers, None, State(Epoch(0, "0" * 16), grants=fresh(managers))), wanted.pod),
     )
 
 

@@ -23,6 +23,7 @@ from pinfold.policies.pods.charge import pod_with_effective_resources
 from pinfold.reconcile.queue_gate import ROOM_RESERVED
 from pinfold.topology.sysfs.capture import open_sysroot
 from tests.harness.machines import UNUSUAL
+from tests.harness.snapshots import snapshot_of
 from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 
 KINDS = ("preemptible",) * 9 + ("non-preemptible", "", "Preemptible")
@@ -155,7 +156,7 @@ class Model:
             pods = {other: each for other, each in state.pods.items() if other != uid}
             state = replace(state, pods=pods, grants=remove(manager.managers, state.grants, uid))
         after = replace(state, pods={**state.pods, pod.uid: PodRecord(pod)})
-        is_admitted = admit_pod(manager.managers, manager.node_capacity, state, pod).admitted
+        is_admitted = admit_pod(snapshot_of(manager.managers, manager.node_capacity, state), pod).admitted
         return is_admitted and not self.exceeds_a_bound(state, after)
 
     def check_reclaim(self) -> None:

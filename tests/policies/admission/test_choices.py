@@ -15,6 +15,7 @@ from pinfold.policies.managers import ManagerConfig, Managers, start
 from pinfold.topology.machine import Machine
 from tests.harness.nodes import GIB, admitted, cpus_of, memory_of, named, node
 from tests.harness.pods import app, guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import drawn, regular
 
 MIB = 2**20
@@ -54,7 +55,7 @@ def test_best_effort_policy_can_reject_pod_on_emulated_numa_nodes() -> None:
     for policy in ("best-effort", "none"):
         managers = with_memory("0 1 2 3", {numa: {"memory": 1000 * MIB} for numa in range(8)}, policy, {0: 400 * MIB})
         state = replace(EMPTY_STATE, grants=admitted(managers, small))
-        outcomes[policy] = advised(managers, None, state, large, admit(managers, state.grants, large))
+        outcomes[policy] = advised(snapshot_of(managers, None, state), large, admit(managers, state.grants, large))
     assert "preferred hint violates NUMA node allocation" in outcomes["best-effort"].message
     assert "topologyManagerPolicy: none" in outcomes["best-effort"].hint
     assert memory_of(outcomes["none"].grants, "large") == f"app={600 / 1024:g}@1"

@@ -19,6 +19,7 @@ from pinfold.policies.topologymanager.options import TopologyPolicy, TopologyPol
 from pinfold.policies.topologymanager.providers import enumerate_hints
 from tests.harness.nodes import named, node
 from tests.harness.pods import guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
 from tests.policies.nodes import pod
@@ -43,14 +44,16 @@ def test_pod_without_devices_gets_the_numa_nodes_that_devices_need_last(policy, 
     memory = "Static" if cpus <= 8 else "None"  # memory that prefers one node leaves no preferred hint with two
     managers = node(regular(32, numa=4), topology_policy=policy, topology_scope=scope, memory_policy=memory)
     state, devices = State(EPOCH, grants=fresh(managers)), PodDevices({}, {GPU: gpus})
-    verdict = admit_pod(managers, None, state, named("a", guaranteed(cpus)), devices=devices)
+    verdict = admit_pod(snapshot_of(managers, None, state), named("a", guaranteed(cpus)), devices=devices)
     assert node_ids(numa_nodes_of(managers.machine.topology, verdict.grants.cpu.held_by("a"))) == expected
 
 
 def test_containers_that_fit_only_in_the_kubelets_order_get_it():
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
     state = State(EPOCH, grants=fresh(managers))
-    verdict = admit_pod(managers, None, state, pod("a", cpu="2", large="8"), devices=PodDevices({}, {GPU: (1, 2)}))
+    verdict = admit_pod(
+        snapshot_of(managers, None, state), pod("a", cpu="2", large="8"), devices=PodDevices({}, {GPU: (1, 2)})
+    )
     assert {name: node_ids(hint.affinity) for name, hint in verdict.affinities.items()} == {"app": (0,), "large": (1,)}
 
 

@@ -15,6 +15,7 @@ from pinfold.policies.managers import StartError, start
 from pinfold.policies.pods.validation import validate_pod
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.reconciling import ROOM
 
@@ -27,7 +28,7 @@ RESOURCES = st.dictionaries(
 
 def admit(pod, capacity, **settings):
     managers = node(regular(8, numa=2), feature_gates={"PodLevelResourceManagers": True}, **settings)
-    return admit_pod(managers, capacity, replace(EMPTY_STATE, grants=fresh(managers)), pod)
+    return admit_pod(snapshot_of(managers, capacity, replace(EMPTY_STATE, grants=fresh(managers))), pod)
 
 
 @pytest.mark.parametrize(

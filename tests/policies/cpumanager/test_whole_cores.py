@@ -19,6 +19,7 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.resize.pinned import ResizeRejectionError, resize_pinned
 from tests.harness.nodes import PODS_ON, admitted, named, node
 from tests.harness.pods import app, guaranteed, sized
+from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import drawn
 
 WHOLE = {"full-pcpus-only": "true"}
@@ -164,7 +165,7 @@ def test_reported_amounts_are_largest_requests_that_fit(seed, policy):
             pod = pod_of([asked])
             assert derive(managers, grants, pod, result, {}, lambda g, p: admit(managers, g, p)).nearest.fits == most
             if asked % managers.cpu.allocation_granularity == 0:
-                assert f"request at most {most} CPU" in advised(managers, None, state, pod, result).hint
+                assert f"request at most {most} CPU" in advised(snapshot_of(managers, None, state), pod, result).hint
 
 
 def test_available_cpus_leave_minimum_shared_pool():

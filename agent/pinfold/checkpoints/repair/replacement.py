@@ -36,6 +36,7 @@ from pinfold.model.state import (
     PodRecord,
     State,
 )
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.allocation.gpu_memory import extend_memory
 from pinfold.policies.differences import SHORTAGE_REASONS, Difference, Reason, find_differences, with_own_core_rule
@@ -245,15 +246,21 @@ def _admit_beside(
     if managers.cpu is not None:  # the kubelet's algorithm can take their free threads, despite full-pcpus-only
         free = managers.cpu.unallocated_cpus(state.grants.cpu) - managers.cpu.reserved
         split_cores = free - managers.cpu.usable(free)
-    is_standalone = record.source not in KUBELET_SOURCES
+    # The pod is admitted already and may have its hugepages, so it needs only CPUs and memory, even during a pause.
+    node = AdmissionNode(
+        managers=managers,
+        capacity=None,
+        state=state,
+        hugepages=None,
+        is_paused=False,
+        is_standalone=record.source not in KUBELET_SOURCES,
+    )
     choices = list(_list_devices(record, devices))
     if choices[-1] is not None and not choices[-1].containers:
         choices.append(None)  # a pod without devices may fit only beside those of the node
     for choice in choices:
         for reserved in (waiting, [*waiting, ResizeReservation("", split_cores, {})]):
-            result = admit_pod(
-                managers, None, state, record.pod, None, choice, reserved=reserved, is_standalone=is_standalone
-            )
+            result = admit_pod(node, record.pod, choice, reserved=reserved)
             if not result.admitted:
                 break
             after = with_new_allocation(managers, result.grants, record, to_affinities(result.affinities))

@@ -194,7 +194,7 @@ class EvictionScheduler(Feature):
     def _decide(self, inputs: _Inputs, desired: DesiredPod, listing: ReplicaListing | None) -> Verdict:
         rules, seen = inputs.rules, inputs.seen
         trials = RemedyFinder(
-            rules.managers, rules.node, inputs.state, seen.devices, is_paused=seen.paused, rejected=inputs.rejected
+            seen.describe_node(rules.managers, rules.node, inputs.state), seen.devices, inputs.rejected
         )
         return decide_eviction(self._rule, trials, desired, self._history, listing, seen.now_seconds)
 

@@ -386,10 +386,12 @@ class InputCollector:
         """Add the manifests' pods, select the pods that need a decision, and read what that decision needs."""
         managers = self._state_manager.managers
         state = self._state_manager.state
-        check_edits = partial(keep_running, managers, self._state_manager.node_capacity, state, listing.pods)
+        node = seen.describe_node(managers, self._state_manager.node_capacity, state)
+        if listing.pods:
+            node = replace(node, hugepages=self._state_manager.rules.options.reported_hugepages())
 
         def ask_handlers(handlers: Handlers) -> tuple[list[DesiredPod], list[str]]:
-            pods, self._rejected_edits = check_edits(is_paused=seen.paused, handlers=handlers)
+            pods, self._rejected_edits = keep_running(node, listing.pods, handlers)
             return pods, ask(handlers, lambda handler: handler.list_stopping(state)) or []
 
         (pods, stopping), self.handlers = contain_errors(self._features.handlers, ask_handlers)

@@ -43,11 +43,11 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.sources.manifests import ManifestListing
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.host_workloads import (
     CONTAINER,
     is_host_workload,
@@ -56,9 +56,9 @@ from pinfold.policies.pods.host_workloads import (
     systemd_service_for_pod,
 )
 from pinfold.policies.pods.pin_commands import advise_on_rejected_resize
+from pinfold.policies.rejection import PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.policies.resize.state import same_sizes
 from pinfold.policies.start_cpus import describe_new_displacements
-from pinfold.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
 from pinfold.reconcile.granted_preferences import needs_new_cpus
 from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.pin_changes import PINS, admit_again
@@ -309,12 +309,20 @@ def describe_memory_destination(
     state = state_manager.state
     managers = state_manager.managers
     options = state_manager.rules.options
+    node = AdmissionNode(
+        managers=managers,
+        capacity=state_manager.node_capacity,
+        state=state,
+        hugepages=None,  # a pin requests none
+        is_paused=state_manager.mode is not Mode.RUNNING,
+        is_standalone=True,
+    )
     nodes, rejection, after = 0, {}, state
     for desired in decode_manifests(manifest.encode(errors="surrogatepass"), "manifest").pods:
         pod = locate_device(desired, options.root).pod
         record = state.pods.get(pod.uid)
         if record is None or needs_new_cpus(managers, state.grants, record, pod, given):
-            admit = partial(_admit_with_advice, state_manager.node_capacity, pod)
+            admit = partial(_admit_with_advice, node, pod)
             result = admit_again(managers, state, pod, admit)
             if record is not None and not result.admitted:
                 rejection = {"message": format_cause(result.message), "hint": result.hint}
@@ -324,9 +332,7 @@ def describe_memory_destination(
             if result.admitted:
                 after = replace(state, grants=result.grants)
         else:
-            after = preview_resize(
-                managers, state_manager.node_capacity, state, record, pod, fingerprint=desired.fingerprint
-            ).state
+            after = preview_resize(node, state_manager.devices, record, pod, fingerprint=desired.fingerprint).state
     return {
         "nodes": format_list(nodes),
         "available": list(read_available(options).items()),
@@ -335,8 +341,9 @@ def describe_memory_destination(
     }
 
 
-def _admit_with_advice(node: NodeCapacity, pod: Pod, managers: Managers, state: State) -> AdmissionResult:
-    return advised(managers, node, state, pod, admit_pod(managers, node, state, pod))
+def _admit_with_advice(node: AdmissionNode, pod: Pod, managers: Managers, state: State) -> AdmissionResult:
+    node = replace(node, managers=managers, state=state)
+    return advised(node, pod, admit_pod(node, pod))
 
 
 def _lowers_memory_limit(record: PodRecord) -> bool:

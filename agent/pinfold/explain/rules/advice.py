@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from pinfold.explain.rules.derivation import (
     Nearest,
@@ -25,15 +25,15 @@ from pinfold.model.state import Grants, Resize, ResizeState, State
 from pinfold.model.text.plurals import join_names
 from pinfold.pods.lint.device_preferences import advise_on_rejection
 from pinfold.policies.accepted_cpus import count_exclusive_cpus
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod, name_ending_pods
 from pinfold.policies.admission.rejection_hints import depends_on_size, hint_without_size, name_devices
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.go_text import print_bytes
 from pinfold.policies.grants import ResizeReservation, fresh, hold_back, holds, without_reserved
 from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.hugepages import FreeHugepages
-from pinfold.policies.node_fit import NodeCapacity, PodAmounts, in_words, pod_requests_as_integers
-from pinfold.policies.rejection import TopologyAffinityError
+from pinfold.policies.node_fit import PodAmounts, in_words, pod_requests_as_integers
+from pinfold.policies.rejection import PAUSED_HINT, TopologyAffinityError
 from pinfold.policies.resize_reservations import (
     describe_reservations,
     find_reservations,
@@ -41,6 +41,7 @@ from pinfold.policies.resize_reservations import (
     waiting_target,
 )
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
+from pinfold.reconcile.devices.assigned import asks_for_a_place
 
 LESS_STRICT = {  # topology policy -> less strict policies
     TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
@@ -55,13 +56,18 @@ _POD_SCOPE = "set topologyManagerScope: pod (which applies to all new pods of th
 class AdmissionTrials:
     """Trial admissions of one pod, for its hint and for `explain`."""
 
-    managers: Managers
-    node: NodeCapacity | None
-    state: State
+    node: AdmissionNode
     pod: Pod
-    hugepages: FreeHugepages | None
     devices: PodDevices | None
     amounts: PodAmounts
+
+    @property
+    def managers(self) -> Managers:
+        return self.node.managers
+
+    @property
+    def state(self) -> State:
+        return self.node.state
 
     @cached_property
     def reserved(self) -> Sequence[ResizeReservation]:
@@ -72,60 +78,49 @@ class AdmissionTrials:
 
     def admit(self, grants: Grants, candidate: Pod) -> AdmissionResult:
         """Try a version of the pod. To simulate deleting another pod, omit its allocation from `grants`."""
-        state, reserved = self.state, None
+        pod, state = replace(candidate, uid=self.pod.uid), self.state
         if grants is state.grants:
-            reserved = self.reserved
-        else:
-            pods = {
-                uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)
-            }
-            state = replace(state, grants=grants, pods=pods)
-        pod = replace(candidate, uid=self.pod.uid)
-        return admit_pod(
-            self.managers, self.node, state, pod, self.hugepages, self.devices, self.amounts, reserved=reserved
-        )
+            return admit_pod(self.node, pod, self.devices, self.amounts, reserved=self.reserved)
+        deleted = [uid for uid in state.pods if holds(state.grants, uid) and not holds(grants, uid)]
+        return admit_pod(self.node.without(deleted, grants), pod, self.devices, self.amounts)
 
-    def fits(self, managers: Managers, state: State) -> bool:
-        """Return whether the unchanged pod is admitted with other managers, or in another state."""
-        return admit_pod(managers, self.node, state, self.pod, devices=self.devices, amounts=self.amounts).admitted
+    def fits(self, node: AdmissionNode) -> bool:
+        """Return whether the unchanged pod is admitted on another node."""
+        return admit_pod(node, self.pod, self.devices, self.amounts).admitted
 
     def fits_in_pod_scope(self) -> bool:
         """Return whether `topologyManagerScope: pod` alone gets the pod admitted, with all its exclusive CPUs."""
         managers = replace(self.managers, topology=replace(self.managers.topology, scope=TopologyScope.POD))
         if count_exclusive_cpus(managers, self.pod) < count_exclusive_cpus(self.managers, self.pod):
             return False
-        return replace(self, managers=managers).admit(self.state.grants, self.pod).admitted
+        return self.fits(replace(self.node, managers=managers))
 
 
 def advised(
-    managers: Managers,
-    node: NodeCapacity | None,
-    state: State,
+    node: AdmissionNode,
     pod: Pod,
     refused: AdmissionResult,
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
-    *,
-    hugepages: FreeHugepages | None = None,
 ) -> AdmissionResult:
     """Return the rejection with advice on how to get the pod admitted, such as a smaller CPU request that fits now.
 
-    If the pod cannot be aligned and has devices, the hint also names them and their NUMA nodes.
+    If the pod cannot be aligned and has devices, the hint also names them and their NUMA nodes. On a paused node, the advice
+    is for the time after the pause, and says so.
 
     amounts: a cache of the pods' requests, to reuse when checking many pods.
-    hugepages: the free hugepages that the kernel reports.
     """
-    if refused.admitted:
+    if refused.has_room:
         return refused
-    trials = AdmissionTrials(managers, node, state, pod, hugepages, devices, amounts or PodAmounts())
+    resumed = replace(node, is_paused=False)
+    trials = AdmissionTrials(resumed, pod, devices, amounts or PodAmounts())
     if depends_on_size(refused):
         refused = _with_capacity_advice(trials, _without_reserved_amounts(trials, refused))
-
-    def admit(trial_pod: Pod, trial_devices: PodDevices | None) -> AdmissionResult:
-        return admit_pod(managers, node, state, trial_pod, devices=trial_devices, amounts=amounts)
-
-    parts = (*name_devices(refused, devices), advise_on_rejection(managers, pod, devices, admit))
-    return replace(refused, hint="; ".join(filter(None, (*parts, refused.hint)))) if any(parts) else refused
+    admit = partial(admit_pod, resumed, amounts=amounts)
+    parts = [*name_devices(refused, devices), advise_on_rejection(node.managers, pod, devices, admit), refused.hint]
+    if node.is_paused and asks_for_a_place(node.managers, pod):
+        parts.append(f"the agent is also paused, so {PAUSED_HINT}")
+    return replace(refused, hint="; ".join(filter(None, parts)))
 
 
 def _without_reserved_amounts(trials: AdmissionTrials, rejected: AdmissionResult) -> AdmissionResult:
@@ -134,7 +129,7 @@ def _without_reserved_amounts(trials: AdmissionTrials, rejected: AdmissionResult
     if not binding or rejected.held_by or _is_out_of_allocatable(rejected):
         return rejected
     state = replace(trials.state, grants=without_reserved(trials.state.grants, binding))
-    again = admit_pod(trials.managers, None, state, trials.pod, devices=trials.devices, reserved=(), is_standalone=True)
+    again = admit_pod(replace(trials.node, capacity=None, state=state), trials.pod, trials.devices, reserved=())
     if again.reason != rejected.reason or (again.message, again.hint) == (rejected.message, rejected.hint):
         return rejected
     return replace(again, grants=rejected.grants).with_held_by(describe_reservations(trials.managers, state, binding))
@@ -146,15 +141,15 @@ def _is_out_of_allocatable(rejected: AdmissionResult) -> bool:
 
 def _with_capacity_advice(trials: AdmissionTrials, rejected: AdmissionResult) -> AdmissionResult:
     managers, state, pod = trials.managers, trials.state, trials.pod
-    named = name_ending_pods(managers, trials.node, state, pod, rejected, trials.devices, trials.amounts)
+    named = name_ending_pods(trials.node, pod, rejected, trials.devices, trials.amounts)
     if named is not rejected:
         return named
     smaller = find_smaller_request(managers, state.grants, pod, trials.admit)
-    fits_alone = trials.fits(managers, replace(state, grants=fresh(managers), pods={}))
+    fits_alone = trials.fits(trials.node.without_any_pod())
     conflict = _name_own_container(trials, rejected, fits_alone=fits_alone)
     ways = [_POD_SCOPE] if conflict and trials.fits_in_pod_scope() else []
     ways.append(_advise_on_size(trials, rejected, smaller))
-    if rejected.held_by and trials.fits(managers, _drop_deferred_resizes(state, trials.amounts)):
+    if rejected.held_by and trials.fits(replace(trials.node, state=_drop_deferred_resizes(state, trials.amounts))):
         ways.append("withdraw the deferred resize")
     if fits_alone:
         # Even a tiny pod keeps memory from spanning NUMA nodes, and the free amounts do not show that.
@@ -207,7 +202,7 @@ def _describe_request(pod: Pod, request: Nearest) -> str:
 def _describe_other_cpus(trials: AdmissionTrials, smaller: Nearest) -> str:
     """Say what holds the CPUs that look free, if the node's allocatable CPUs limit the request."""
     managers, state = trials.managers, trials.state
-    if trials.node is None or smaller.resource != "cpu":
+    if trials.node.capacity is None or smaller.resource != "cpu":
         return ""
     rejected = trials.admit(state.grants, with_next_cpu_count(managers, state.grants, trials.pod, smaller))
     if rejected.reason != "OutOfcpu":
@@ -246,7 +241,8 @@ def _advise_on_policy(trials: AdmissionTrials, rejected: AdmissionResult) -> str
             TopologyPolicyName.NONE,
         )  # the memory manager then chooses; a pod-level request would not be pinned
     for policy in policies:
-        if trials.fits(replace(managers, topology=replace(managers.topology, name=policy)), trials.state):
+        looser = replace(managers, topology=replace(managers.topology, name=policy))
+        if trials.fits(replace(trials.node, managers=looser)):
             return f"use topologyManagerPolicy: {policy}"
     return ""
 

@@ -17,7 +17,6 @@ from pinfold.explain.rules.sharing_reasons import describe_unpinned_memory, find
 from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.cpuset import format_list, node_mask, union_of
 from pinfold.model.derived import without_key
-from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.problems import describe_failure
 from pinfold.model.quantity import Quantity
@@ -33,18 +32,17 @@ from pinfold.policies.accepted_cpus import count_exclusive_cpus, with_whole_core
 from pinfold.policies.admission.pod import INVALID_POD, admit_pod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.eligibility import exclusive_requests
-from pinfold.policies.grants import remove
 from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from pinfold.policies.memorymanager.hugepages import FreeHugepagesRule, missing_hugepages
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.node_fit import NodeCapacity, PodAmounts
+from pinfold.policies.node_fit import PodAmounts
 from pinfold.policies.pods.cpu_preferences import valid_preferences, with_granted
 from pinfold.policies.pods.foreign_annotations import describe_ignored_annotations
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import same_sizes
 from pinfold.policies.topologymanager.options import TopologyScope
-from pinfold.reconcile.beside_kubelet import reject_if_exclusive, unplaced
+from pinfold.reconcile.beside_kubelet import unplaced
 from pinfold.reconcile.devices.assigned import devices_for_admission
 from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
@@ -136,22 +134,14 @@ def try_manifest(node: NodeSnapshot, inventory: DeviceInventory, desired: Desire
         return replace(_review_admitted_pod(node, here, notes), state=state)
     managers = node.managers
     preview = preview_resize(
-        managers,
-        node.capacity,
-        node.state,
-        here,
-        desired.pod,
-        is_paused=node.is_paused,
-        handlers=node.handlers,
-        fingerprint=desired.fingerprint,
-        devices=node.devices,
+        node, node.devices, here, desired.pod, fingerprint=desired.fingerprint, handlers=node.handlers
     )
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
     change = "moves it to its new queue" if keeps_cpus else "is an in-place resize"
     rule = f"a pod with this name is running, so the edit {change}"
     verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
-    derivation = _analyze_admission(managers, None, node.state, pod, verdict, None, None, PodAmounts())
+    derivation = _analyze_admission(AdmissionTrials(node, pod, None, PodAmounts()), verdict)
     derivation = replace(
         derivation,
         admitted=accepted,
@@ -205,27 +195,23 @@ def _try_new_pod(
         node, assumed = _assume_unlimited_devices(node, desired.pod)
         unchecked = [name for name in assumed if name != CPU_TOKENS and name not in inventory.allocatable]
     desired = ask(node.handlers, lambda handler: handler.amend(desired, replaced_pod)) or desired
-    managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
-    notes: list[str] = []
+    pod, notes = desired.pod, list[str]()
     if replaced_pod is not None:
         uid = replaced_pod.pod.uid
-        state = replace(state, grants=remove(managers, state.grants, uid), pods=without_key(state.pods, uid))
-        pod = replace(pod, uid=uid)
+        devices = replace(node.devices, pods=without_key(node.devices.pods, uid))
+        node, pod = replace(node.without([uid]), devices=devices), replace(pod, uid=uid)
+        inventory = DeviceInventory.of(devices, node.state)
         notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
+    managers, state, hugepages = node.managers, node.state, node.hugepages
     if not pod.uid or template is not None:
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
     is_workload = template is not None and template.kind != "Pod"
-    needs_kubelet = is_workload or bool(list_device_requests(pod, inventory))
-    if replaced_pod is not None:  # its devices become free
-        inventory = DeviceInventory.of(
-            replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)), state
-        )
-    predicted, verdict, derivation = _admit_new_pod(
-        replace(node, state=state), inventory, pod, needs_kubelet=needs_kubelet
-    )
+    if is_workload or list_device_requests(pod, inventory):
+        node = replace(node, is_standalone=False)
+    predicted, verdict, derivation = _admit_new_pod(node, inventory, pod)
     notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
-    if capacity.has_kubelet and not needs_kubelet:
+    if node.capacity.has_kubelet and node.is_standalone:
         notes += _note_preferences_beside_kubelet(managers, pod)
     if replaced_pod is not None and not admitted_by_kubelet(replaced_pod.source):
         verdict, derivation = _reject_if_misspelled(node, desired, verdict, derivation)
@@ -252,7 +238,7 @@ def _try_new_pod(
         and not template.idle
         and queue.verdict.answer is not Answer.REJECTED
     ):
-        replicas = count_replicas(managers, capacity, state, pod, count, inventory, hugepages, is_paused=node.is_paused)
+        replicas = count_replicas(node, inventory, pod, count)
     # cannot clash with a Pod's name
     named = pod if template is None else replace(pod, name=template.name)
     record = PodRecord(named, fingerprint=desired.fingerprint)
@@ -260,26 +246,17 @@ def _try_new_pod(
 
 
 def _admit_new_pod(
-    node: NodeSnapshot, inventory: DeviceInventory, pod: Pod, *, needs_kubelet: bool
+    node: NodeSnapshot, inventory: DeviceInventory, pod: Pod
 ) -> tuple[Prediction, AdmissionResult, Derivation]:
     """Admit a pod with the devices that the kubelet would choose. The verdict of a rejected pod has advice."""
-    managers, capacity, state, hugepages = node.managers, node.capacity, node.state, node.hugepages
     amounts = PodAmounts()
-    admit = partial(
-        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not needs_kubelet
-    )
-    predicted = predict_admission(managers, state, pod, inventory, admit)
+    admit = partial(admit_pod, node, pod, amounts=amounts)
+    predicted = predict_admission(node.managers, node.state, pod, inventory, admit)
     verdict, devices = predicted.verdict, predicted.devices
     if not verdict.admitted and not predicted.is_rejected_by_kubelet:
-        search = partial(advised, managers, capacity, state, pod, verdict, devices, amounts, hugepages=hugepages)
-        verdict = contain_search_errors(verdict, search)
-    if node.is_paused:
-        verdict = reject_if_exclusive(verdict, pod)
-    derivation = _analyze_admission(
-        managers, capacity, state, pod, verdict, hugepages, devices, amounts, is_paused=node.is_paused
-    )
-    # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
-    if predicted.is_rejected_by_kubelet or (valid_preferences(pod).names_numa_node and needs_kubelet):
+        verdict = contain_search_errors(verdict, partial(advised, node, pod, verdict, devices, amounts))
+    derivation = _analyze_admission(AdmissionTrials(node, pod, devices, amounts), verdict)
+    if predicted.is_rejected_by_kubelet:  # the trial admissions know nothing about the kubelet's choice
         derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
     return predicted, verdict, derivation
 
@@ -391,13 +368,13 @@ def _review_admitted_pod(
         rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
     verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
     why = verdict
-    node = None if admitted_by_kubelet(record.source) else snapshot.capacity
+    node = snapshot.for_source(record.source)
     own = devices_for_admission(pod, devices)
     if mark is not None:
-        why = admit_pod(managers, node, state, pod, devices=own)
+        why = admit_pod(node, pod, own)
         if why.reason == mark.reason:
-            mark = unplaced(contain_search_errors(why, partial(advised, managers, node, state, pod, why, own)))
-    derivation = _analyze_admission(managers, node, state, pod, why, None, own, PodAmounts())
+            mark = unplaced(contain_search_errors(why, partial(advised, node, pod, why, own)))
+    derivation = _analyze_admission(AdmissionTrials(node, pod, own, PodAmounts()), why)
     derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
@@ -423,44 +400,25 @@ def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
 def _search_for_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
     from pinfold.explain.rules.resize_remedies import RemedyFinder
 
-    finder = RemedyFinder(
-        node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused, rejected=node.rejected
-    )
-    remedies = finder.find(derivation.pod.uid)
+    remedies = RemedyFinder(node, node.devices, node.rejected).find(derivation.pod.uid)
     if not remedies.hint:
         return derivation
     return replace(derivation, hint=remedies.hint, pods_in_the_way=remedies.pods_in_the_way)
 
 
-def _analyze_admission(
-    managers: Managers,
-    capacity: NodeCapacity | None,
-    state: State,
-    pod: Pod,
-    admission_result: AdmissionResult,
-    hugepages: FreeHugepages | None,
-    devices: PodDevices | None,
-    amounts: PodAmounts,
-    *,
-    is_paused: bool = False,
-) -> Derivation:
-    owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
-    trials = AdmissionTrials(managers, capacity, state, pod, hugepages, devices, amounts)
-
-    def try_admission(grants: Grants, candidate_pod: Pod) -> AdmissionResult:
-        found = trials.admit(grants, candidate_pod)
-        return reject_if_exclusive(found, pod) if is_paused else found
-
+def _analyze_admission(trials: AdmissionTrials, verdict: AdmissionResult) -> Derivation:
+    node, pods = trials.node, trials.state.pods
+    owners = {uid: record.pod.namespaced_name for uid, record in pods.items()}
     return derive(
-        managers,
-        state.grants,
-        pod,
-        admission_result,
+        node.managers,
+        node.state.grants,
+        trials.pod,
+        verdict,
         owners,
-        try_admission,
-        state.pods.values(),
-        hugepages,
-        is_paused=is_paused,
+        trials.admit,
+        pods.values(),
+        node.hugepages,
+        is_paused=node.is_paused,
     )
 
 

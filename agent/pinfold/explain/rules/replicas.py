@@ -7,16 +7,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from pinfold.model.pod import Pod
-from pinfold.model.state import PodRecord, State
+from pinfold.model.state import PodRecord
 from pinfold.model.text.kubelet_texts import describe_cause
 from pinfold.model.text.plurals import format_count
 from pinfold.model.text.verdicts import format_cause
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
-from pinfold.policies.grants import fresh
-from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.hugepages import FreeHugepages
-from pinfold.policies.node_fit import NodeCapacity, PodAmounts
-from pinfold.reconcile.beside_kubelet import reject_if_exclusive
+from pinfold.policies.node_fit import PodAmounts
 from pinfold.reconcile.tokens.device_choice import DeviceInventory, predict_admission
 
 _MAX_TRIED = 1000  # on one node, whatever its maxPods
@@ -54,37 +51,25 @@ class ReplicaFit:
             yield f"all replicas need {format_count(self.nodes, 'such node')} without other pods{each}"
 
 
-def count_replicas(
-    managers: Managers,
-    capacity: NodeCapacity,
-    state: State,
-    pod: Pod,
-    wanted: int,
-    inventory: DeviceInventory,
-    hugepages: FreeHugepages | None = None,
-    *,
-    is_paused: bool = False,
-) -> ReplicaFit:
-    """Admit copies of a kubelet's pod until one is rejected: beside the node's pods, and on an empty node of the same kind."""
-
-    def fill(
-        state: State, devices: DeviceInventory, free: FreeHugepages | None, *, is_paused: bool
-    ) -> tuple[int, str, str]:
-        amounts = PodAmounts()
-        for number in range(min(wanted, _MAX_TRIED)):
-            copy = replace(pod, uid=f"replica-{number}-{pod.uid}", name=f"{pod.name}-{number}")
-            admit = partial(admit_pod, managers, capacity, state, copy, free, amounts=amounts, is_standalone=False)
-            found = predict_admission(managers, state, copy, devices, admit)
-            verdict = reject_if_exclusive(found.verdict, copy) if is_paused else found.verdict
-            if not verdict.admitted:
-                return number, verdict.reason, describe_cause(verdict.message)
-            state = replace(state, grants=verdict.grants, pods={**state.pods, copy.uid: PodRecord(copy)})
-            devices = found.inventory
-        return (wanted, "", "") if wanted <= _MAX_TRIED else (_MAX_TRIED, "NotChecked", "no more replicas are tried")
-
-    fit, reason, message = fill(state, inventory, hugepages, is_paused=is_paused)
-    empty = replace(state, grants=fresh(managers), pods={})
+def count_replicas(node: AdmissionNode, inventory: DeviceInventory, pod: Pod, wanted: int) -> ReplicaFit:
+    """Admit copies of a pod until one is rejected: beside the node's pods, and on an empty node of the same kind."""
+    fit, reason, message = _fill(node, inventory, pod, wanted)
+    if fit == wanted:
+        return ReplicaFit(wanted, fit, reason, message, fit)
+    another = replace(node.without_any_pod(), hugepages=None, is_paused=False)
     unused = replace(inventory, free=inventory.allocatable, unpinned={})
-    return ReplicaFit(
-        wanted, fit, reason, message, fit if fit == wanted else fill(empty, unused, None, is_paused=False)[0]
-    )
+    return ReplicaFit(wanted, fit, reason, message, _fill(another, unused, pod, wanted)[0])
+
+
+def _fill(node: AdmissionNode, inventory: DeviceInventory, pod: Pod, wanted: int) -> tuple[int, str, str]:
+    """Return how many copies are admitted, and the reason and the message for the next one."""
+    amounts = PodAmounts()
+    for number in range(min(wanted, _MAX_TRIED)):
+        copy = replace(pod, uid=f"replica-{number}-{pod.uid}", name=f"{pod.name}-{number}")
+        admit = partial(admit_pod, node, copy, amounts=amounts)
+        found = predict_admission(node.managers, node.state, copy, inventory, admit)
+        if not found.verdict.admitted:
+            return number, found.verdict.reason, describe_cause(found.verdict.message)
+        state = replace(node.state, grants=found.verdict.grants, pods={**node.state.pods, copy.uid: PodRecord(copy)})
+        node, inventory = replace(node, state=state), found.inventory
+    return (wanted, "", "") if wanted <= _MAX_TRIED else (_MAX_TRIED, "NotChecked", "no more replicas are tried")

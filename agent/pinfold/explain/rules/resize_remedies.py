@@ -15,20 +15,21 @@ from typing import NamedTuple
 from pinfold.explain.rules.advice import LESS_STRICT
 from pinfold.model.cpuset import NodeMask
 from pinfold.model.devices import NodeDevices
-from pinfold.model.state import PodPhase, PodRecord, ResizeState, State
+from pinfold.model.state import PodPhase, PodRecord, ResizeState
 from pinfold.pods.desired import DesiredPod
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.rejection_hints import refer_to_explain
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.differences import RESIZE_REASONS
-from pinfold.policies.grants import fresh, holds
-from pinfold.policies.managers import Managers
+from pinfold.policies.grants import holds
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.node_fit import NodeCapacity, PodAmounts
+from pinfold.policies.node_fit import PodAmounts
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.rejection import PAUSED_HINT
 from pinfold.policies.resize_reservations import numa_nodes_of_pod, waiting_target
 from pinfold.policies.topologymanager.options import TopologyPolicyName
-from pinfold.reconcile.beside_kubelet import PAUSED_HINT, is_critical_pod, is_static_pod
+from pinfold.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from pinfold.reconcile.decide import serve_running_pods
 from pinfold.reconcile.observation import Observation, RejectedPod
 from pinfold.reconcile.preview import hint_for_infeasible_resize
@@ -76,21 +77,12 @@ class RemedyFinder:
     rejected: the manifest pods that are not admitted, in the order in which they are tried.
     """
 
-    def __init__(
-        self,
-        managers: Managers,
-        node: NodeCapacity,
-        state: State,
-        devices: NodeDevices,
-        *,
-        is_paused: bool,
-        rejected: Iterable[RejectedPod] = (),
-    ) -> None:
-        self.managers = managers
-        self._node = node
-        self.state = state
+    def __init__(self, node: AdmissionNode, devices: NodeDevices, rejected: Iterable[RejectedPod]) -> None:
+        self.managers = node.managers
+        self.state = state = node.state
+        self.is_paused = node.is_paused
+        self._node = replace(node, is_paused=False)  # a remedy is for the time after a pause
         self._devices = devices
-        self.is_paused = is_paused
         self._rejected = [entry.pod for entry in rejected if entry.claims_room and entry.pod.uid not in state.pods]
         self._amounts = PodAmounts()
         self._without: dict[str, Reconciliation] = {}
@@ -169,7 +161,7 @@ class RemedyFinder:
         pod = record.resize.desired or record.pod
         if is_host_workload(uid) or not (result := self._delete(uid).admit(pod, record.source)).admitted:
             return None
-        run = self._start_run(self.managers, self._delete(uid).state)
+        run = self._start_run(self._delete(uid).as_admission_node())
         for earlier in self._rejected:
             try_admit(run, DesiredPod(earlier))
         if run.state is not run.before:
@@ -181,33 +173,35 @@ class RemedyFinder:
         record = self.state.pods[uid]
         if record.resize.state is ResizeState.INFEASIBLE:
             return None
-        run = self._start_run(self.managers, replace(self.state, grants=fresh(self.managers), pods={}))
+        run = self._start_run(self._node.without_any_pod())
         result = run.admit(record.resize.desired or record.pod, record.source)
         return result if result.admitted else None
 
     def _delete(self, uid: str) -> Reconciliation:
         if uid not in self._without:
-            self._without[uid] = self._retry(self.managers, self.state.pods[uid])
+            node = replace(self._node.without([uid]), state=self.state)  # the run releases the pod itself
+            self._without[uid] = self._retry(node, self.state.pods[uid])
         return self._without[uid]
 
     def _use_policy(self, policy: TopologyPolicyName) -> Reconciliation:
         if policy not in self._with_policy:
             looser = replace(self.managers, topology=replace(self.managers.topology, name=policy))
-            self._with_policy[policy] = self._retry(looser)
+            self._with_policy[policy] = self._retry(replace(self._node, managers=looser))
         return self._with_policy[policy]
 
-    def _retry(self, managers: Managers, deleted: PodRecord | None = None) -> Reconciliation:
+    def _retry(self, node: AdmissionNode, deleted: PodRecord | None = None) -> Reconciliation:
         """Serve every admitted pod that waits, because another pod may take the room first."""
-        run = self._start_run(managers, self.state)
+        run = self._start_run(node)
         if deleted is not None:
             run.release(deleted)
         serve_running_pods(run, retry=True)
         place(run, retry=True)
         return run
 
-    def _start_run(self, managers: Managers, state: State) -> Reconciliation:
-        seen = Observation(devices=self._devices)
-        return Reconciliation(managers, self._node, state, seen, state, self._amounts, needs_messages=False)
+    def _start_run(self, node: AdmissionNode) -> Reconciliation:
+        assert node.capacity is not None
+        seen, state = Observation.of(node, self._devices), node.state
+        return Reconciliation(node.managers, node.capacity, state, seen, state, self._amounts, needs_messages=False)
 
 
 def _is_resized(run: Reconciliation, uid: str) -> bool:

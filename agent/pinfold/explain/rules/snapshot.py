@@ -12,10 +12,8 @@ from typing import TYPE_CHECKING
 
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.model.devices import NodeDevices
-from pinfold.model.state import State
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.hugepages import FreeHugepages
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.observation import RejectedPod
 
@@ -24,14 +22,10 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeSnapshot:
+class NodeSnapshot(AdmissionNode):
     """A node as a new pod would find it. No field has a default, so that no interface can omit a fact."""
 
-    managers: Managers
-    capacity: NodeCapacity
-    state: State
-    hugepages: FreeHugepages | None  # None if admission does not check them
-    is_paused: bool
+    capacity: NodeCapacity  # a manifest has not passed a kubelet's check yet
     devices: NodeDevices
     rejected: tuple[RejectedPod, ...]  # the pods that wait for room
     queue_label: str

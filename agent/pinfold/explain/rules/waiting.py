@@ -103,12 +103,9 @@ class WaitingPods:
 
         def advise(run: Reconciliation, pod: Pod, source: str, result: AdmissionResult) -> AdmissionResult | None:
             if next(searches) < _MAX_ADVISED_PODS:
-                node = None if admitted_by_kubelet(source) else run.node
-                devices, hugepages = run.devices_of(pod), run.seen.hugepages
+                node = run.as_admission_node().for_source(source)
                 with self._containing_errors():
-                    return advised(
-                        run.managers, node, run.state, pod, result, devices, run.amounts, hugepages=hugepages
-                    )
+                    return advised(node, pod, result, run.devices_of(pod), run.amounts)
             return None
 
         return advise
@@ -139,14 +136,7 @@ class WaitingPods:
         """What would end each waiting resize, by UID."""
         hints = {}
         with self._containing_errors():
-            finder = RemedyFinder(
-                self.start_run().managers,
-                self.node,
-                self.state,
-                self.seen.devices,
-                is_paused=self.seen.paused,
-                rejected=self.rejected.values(),
-            )
+            finder = RemedyFinder(self.start_run().as_admission_node(), self.seen.devices, self.rejected.values())
             for number, uid in enumerate(finder.waiting, 1):
                 with self._containing_errors():
                     hints[uid] = finder.find(uid, may_search=number * len(finder.waiting) <= _MAX_REPEATED_RESIZES).hint

@@ -19,9 +19,10 @@ from pinfold.model.cpuset import MAX_NODES, CPUSet, NodeMask
 from pinfold.model.device_counts import CountedDevices, count_by_nodes
 from pinfold.model.devices import DeviceNodes
 from pinfold.model.pod import ResourceList
-from pinfold.model.state import CPUState, Grants, MemoryState
+from pinfold.model.state import CPUState, Grants, MemoryState, State
 from pinfold.occupancy.annotations.status import parse_annotation
 from pinfold.pods.formats.resource_lists import decode_resources, encode_resources
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.managers import Managers, start
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.topologymanager.options import TopologyPolicyName
@@ -55,6 +56,17 @@ class AdmissionInputs:
     pod_count: int
     hugepages: FreeHugepages | None = None  # set if pods are rejected when too few hugepages are free
     devices: DeviceInventory = NO_INVENTORY
+
+    def describe_node(self, state: State) -> AdmissionNode:
+        """Return the node in this state, as a kubelet's pod finds it while the agent is enforcing."""
+        return AdmissionNode(
+            managers=self.managers,
+            capacity=None,
+            state=state,
+            hugepages=self.hugepages,
+            is_paused=False,
+            is_standalone=False,
+        )
 
 
 def encode_admission_inputs(inputs: AdmissionInputs) -> str:

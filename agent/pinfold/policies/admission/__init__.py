@@ -13,6 +13,15 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 | are the CPUs and memory free, and is the shared pool large enough | `UnexpectedAdmissionError` | ../allocation/scopes.py |
 | does the pod fit the node's allocatable resources | `OutOfcpu`, `OutOfmemory`, `OutOfpods`, ... | ../node_fit.py |
 | are its hugepages actually free (`node.freeHugepages: refuse`) | see the file | ../memorymanager/hugepages.py |
+| would it get exclusive CPUs or pinned memory while the agent is paused | `Paused` | pod.py |
+
+`admit_pod` takes the node as one value, `AdmissionNode` in node.py. To add an input of admission:
+
+1. Add a field without a default to `AdmissionNode`, and its check to `admit_pod`. Every trial gets the field through `replace`.
+2. Run mypy, which names each place that builds the value. The agent decides on that of `Observation.describe_node`, and
+   explains from that of `NodeView.take_snapshot`. The extender and `kubectl pinfold fit` use `AdmissionInputs.describe_node`.
+3. If the agent observes the input, also set it in `Observation.of`, from which trial reconciliations start.
+4. Give it a value in tests/harness/snapshots.py, and a mode in tests/explain/test_one_verdict.py.
 
 Rules and their sources:
 

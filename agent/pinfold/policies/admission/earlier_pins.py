@@ -14,9 +14,9 @@ from dataclasses import replace
 from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.model.state import EMPTY_STATE, Grants, PodPhase, PodRecord
 from pinfold.policies.accepted_cpus import count_exclusive_cpus
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.eligibility import exclusive_requests_in_scope
-from pinfold.policies.grants import remove
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import blocks_by_owner
 from pinfold.policies.pods.host_workloads import CONTAINER, is_host_workload
@@ -57,8 +57,15 @@ def advise_on_pin(managers: Managers, grants: Grants, record: PodRecord, resourc
     if resource == MEMORY and managers.memory is None:
         return f"set memoryManagerPolicy: Static, or {advise_release(pod)}"
     size = pod.containers[0].resources.limits.get(resource)
-    others = replace(EMPTY_STATE, grants=remove(managers, grants, pod.uid))
-    if admit_pod(managers, None, others, pod, is_standalone=True).admitted:
+    node = AdmissionNode(
+        managers=managers,
+        capacity=None,  # the pin's size is counted already
+        state=replace(EMPTY_STATE, grants=grants),
+        hugepages=None,  # a pin requests none
+        is_paused=False,  # the command says so itself
+        is_standalone=True,
+    )
+    if admit_pod(node.without([pod.uid]), pod).admitted:
         return f"run `{format_pin_command(pod, f'--{resource} {size}')}`"
     return f"{pod.name} does not fit now, so pin it with less --cpu or --memory, or {advise_release(pod)}"
 

@@ -13,16 +13,15 @@ from functools import partial
 from pinfold.model.derived import without_key
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
-from pinfold.model.state import PodPhase, State
+from pinfold.model.state import PodPhase
 from pinfold.policies.accepted_cpus import check_source
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.eligibility import exclusive_requests
-from pinfold.policies.grants import ResizeReservation, free_again, hold_back, holds, remove, without_reserved
-from pinfold.policies.managers import Managers
-from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
+from pinfold.policies.grants import ResizeReservation, free_again, hold_back, holds, without_reserved
+from pinfold.policies.memorymanager.hugepages import FreeHugepagesRule, check_free_hugepages
 from pinfold.policies.node_fit import (
-    NodeCapacity,
     OutOfResource,
     PodAmounts,
     check_node_fit,
@@ -30,7 +29,7 @@ from pinfold.policies.node_fit import (
 )
 from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.validation import InvalidPodError, require_valid
-from pinfold.policies.rejection import RejectionError
+from pinfold.policies.rejection import PausedError, RejectionError
 from pinfold.policies.resize_reservations import describe_reservations, find_reservations, pods_affecting_reservations
 from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.policies.topologymanager.devices import device_hints
@@ -40,31 +39,25 @@ INVALID_POD = "InvalidPod"  # the reason for a pod that the API server would hav
 
 
 def admit_pod(
-    managers: Managers,
-    node: NodeCapacity | None,
-    state: State,
+    node: AdmissionNode,
     pod: Pod,
-    hugepages: FreeHugepages | None = None,
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
     *,
     reserved: Sequence[ResizeReservation] | None = None,
-    is_standalone: bool | None = None,
 ) -> AdmissionResult:
-    """Decide whether a pod is admitted now: check API validation, the resource managers, node fit and free hugepages.
+    """Decide whether a pod is admitted now: check API validation, the resource managers, node fit, hugepages and the pause.
 
     The pod leaves the room that waiting resizes need. A rejection names them only if the pod would fit otherwise.
 
-    node: the node's allocatable resources; None if a kubelet has already checked that the pod is valid and fits.
-    hugepages: the free hugepages that the kernel reports; checked only with `node.freeHugepages: refuse`.
     devices: the devices that a kubelet has allocated to the pod; None if they are unknown, or if the node has none.
     amounts: a cache of the pods' requests, to reuse when checking many pods.
     reserved: the reservations of the waiting resizes, if the state does not have them.
-    is_standalone: whether the pod comes from a manifest of this host; by default, whether `node` is set.
     """
+    managers, state, hugepages = node.managers, node.state, node.hugepages
     gates = managers.gates
     try:
-        if node is not None:  # a kubelet's pod has passed its cluster's validation, whose rules may be newer
+        if node.capacity is not None:  # a kubelet's pod has passed its cluster's validation, whose rules may be newer
             require_valid(pod, pod_level_resources=gates.pod_level_resources)
     except InvalidPodError as error:
         rule = "the pod's resources must pass the API server's validation"
@@ -73,7 +66,7 @@ def admit_pod(
         )
     try:
         if not holds(state.grants, pod.uid):
-            check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
+            check_source(managers, pod, is_standalone=node.is_standalone)
     except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
     asked = exclusive_requests(pod, gates)
@@ -96,11 +89,11 @@ def admit_pod(
     verdict = admit_beside(())
     if not verdict.admitted:
         return verdict
-    if node is not None:
+    if node.capacity is not None:
         counted = partial(pod_with_admission_requests, rule=managers.resize_rule)
         others = without_key(state.pods, pod.uid)
         try:
-            check_node_fit(node, len(others), amounts.sum_requests(others, counted), pod)
+            check_node_fit(node.capacity, len(others), amounts.sum_requests(others, counted), pod)
         except OutOfResource as rejection:
             held_by = describe_resize_reservations(rejection.resource, changing, counted)
             return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
@@ -116,34 +109,27 @@ def admit_pod(
                 return verdict.with_held_by(describe_reservations(managers, state, binding))
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
+        if node.is_paused and holds(verdict.grants, pod.uid):
+            raise PausedError
     except RejectionError as rejection:
         return AdmissionResult.refused(state.grants, verdict.claims, rejection)
     return verdict
 
 
 def name_ending_pods(
-    managers: Managers,
-    node: NodeCapacity | None,
-    state: State,
+    node: AdmissionNode,
     pod: Pod,
     refused: AdmissionResult,
-    devices: PodDevices | None = None,
-    amounts: PodAmounts | None = None,
+    devices: PodDevices | None,
+    amounts: PodAmounts,
 ) -> AdmissionResult:
     """Return the rejection with a hint to wait, if the pod will fit once the terminating pods have exited."""
-    ending = [
-        record.pod
-        for uid, record in (amounts or PodAmounts()).census(state.pods).changing.items()
-        if record.phase is PodPhase.TERMINATING and (node is not None or holds(state.grants, uid)) and uid != pod.uid
-    ]
-    if refused.admitted or not ending:
-        return refused
-    grants = state.grants
-    for each in ending:
-        grants = remove(managers, grants, each.uid)
-    gone = {each.uid for each in ending}
-    left = replace(state, grants=grants, pods={uid: each for uid, each in state.pods.items() if uid not in gone})
-    if not admit_pod(managers, node, left, pod, devices=devices).admitted:
+    ending = []
+    for uid, record in amounts.census(node.state.pods).changing.items():
+        is_in_the_way = node.capacity is not None or holds(node.state.grants, uid)
+        if record.phase is PodPhase.TERMINATING and is_in_the_way and uid != pod.uid:
+            ending.append(record.pod)
+    if not ending or not admit_pod(node.without([each.uid for each in ending]), pod, devices).admitted:
         return refused
     names = ", ".join(each.namespaced_name for each in ending[:_MAX_LISTED_PODS]) + (
         " and others" if ending[_MAX_LISTED_PODS:] else ""

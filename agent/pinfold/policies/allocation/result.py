@@ -9,7 +9,7 @@ from pinfold.model.devices import PodDevices
 from pinfold.model.state import Grants, StartCPUs
 from pinfold.policies.eligibility import ExclusiveRequests
 from pinfold.policies.grants import ResizeReservation
-from pinfold.policies.rejection import LackOfRoom, RejectionError
+from pinfold.policies.rejection import PAUSED, LackOfRoom, RejectionError
 from pinfold.policies.topologymanager.hints import Hint, ProviderHints
 from pinfold.policies.topologymanager.merge import Merged
 
@@ -56,6 +56,11 @@ class AdmissionResult:
     def with_held_by(self, text: str) -> AdmissionResult:
         """Return the rejection with a description of the resizes that hold what the pod lacks."""
         return replace(self, message=self.message + text, held_by=text)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the pod is admitted, or will be when the agent is resumed."""
+        return self.admitted or self.reason == PAUSED
 
     @property
     def exact(self) -> bool:

@@ -7,6 +7,7 @@ The caller reads the free page counts from sysfs.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -87,6 +88,15 @@ def check_free_hugepages(grants: Grants, pod: Pod, hugepages: FreeHugepages) -> 
     missing = missing_hugepages(grants, pod, hugepages.free)
     if missing and pod.uid not in hugepages.running:
         raise HugepagesInUse(missing)
+
+
+def with_returned_hugepages(hugepages: FreeHugepages, grants: Grants, pod: Pod) -> FreeHugepages:
+    """Return the free hugepages after a pod has exited that uses all it has requested, evenly on its NUMA nodes."""
+    free = {node: dict(sizes) for node, sizes in hugepages.free.items()}
+    for resource, nodes, size in _hugepage_requests(grants, pod, node_mask(free)):
+        for node in node_ids(nodes):
+            free[node][resource] = free[node].get(resource, 0) + math.ceil(size / nodes.bit_count())
+    return FreeHugepages(hugepages.rule, free, hugepages.running - {pod.uid})
 
 
 def _hugepage_requests(grants: Grants, pod: Pod, reported_numa_nodes: NodeMask) -> Iterator[tuple[str, NodeMask, int]]:

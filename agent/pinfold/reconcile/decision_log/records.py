@@ -32,7 +32,7 @@ from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
-from pinfold.reconcile.beside_kubelet import PAUSED
+from pinfold.policies.rejection import PAUSED
 from pinfold.reconcile.devices.assigned import DEVICES_AWAITED
 from pinfold.reconcile.observation import DUPLICATE_UID, WAITING, Decision, DecisionKind
 from pinfold.reconcile.queue_gate import OVER_QUEUE

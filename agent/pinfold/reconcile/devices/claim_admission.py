@@ -72,8 +72,10 @@ def admit_beside_claims(
     in_part = None
     for attempt in _list_attempts(managers, pod, replace(hints, unpinned=unpinned or {})):
         verdict = admit(attempt)
-        if not verdict.admitted:
+        if not verdict.has_room:
             continue
+        if not verdict.admitted:
+            return verdict
         is_beside_plugins = not describe_misalignment(managers, verdict.grants, pod.uid, from_plugins)
         if is_beside_plugins and all(is_beside_devices(managers, verdict.grants, pod.uid, *item) for item in local):
             return replace(verdict, devices=attempt)
@@ -119,9 +121,9 @@ def _list_attempts(managers: Managers, pod: Pod, hints: PodDevices) -> Iterator[
 def admit_without_claims(pod: Pod, devices: PodDevices | None, admit: Admit) -> AdmissionResult:
     """Admit a pod with the devices of device plugins. Without any, it leaves room beside devices, unless it then does not fit."""
     verdict = admit(devices)
-    if not verdict.admitted and devices is not None and not devices.containers:
+    if not verdict.has_room and devices is not None and not devices.containers:
         for attempt in _list_weaker_steering(pod, devices):
-            if (other := admit(attempt)).admitted:
+            if (other := admit(attempt)).has_room:
                 return replace(other, devices=attempt)
     return replace(verdict, devices=devices)
 

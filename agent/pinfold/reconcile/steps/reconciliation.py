@@ -15,6 +15,7 @@ from pinfold.model.resource_claims import NO_CLAIMS
 from pinfold.model.state import Grants, PodRecord, State
 from pinfold.model.text.plurals import format_cpus
 from pinfold.pods.desired import DesiredPod
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.admission.rejection_hints import with_referral
 from pinfold.policies.allocation.result import AdmissionResult
@@ -29,12 +30,8 @@ from pinfold.policies.grants import (
 from pinfold.policies.managers import Managers, PlacementHint
 from pinfold.policies.marks import awaits_replacement, to_affinities, with_mark, with_new_allocation
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
-from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import same_sizes
 from pinfold.policies.resize_reservations import waiting_target
-from pinfold.reconcile.beside_kubelet import (
-    paused,
-)
 from pinfold.reconcile.devices.assigned import (
     asks_for_a_place,
     awaited,
@@ -185,20 +182,21 @@ class Reconciliation:
             event, pod, devices=result.devices, reserved=result.reserved, claimed=claimed, start_cpus=result.start_cpus
         )
 
+    def as_admission_node(self) -> AdmissionNode:
+        """Return the node as a manifest pod finds it now."""
+        return self.seen.describe_node(self.managers, self.node, self.state)
+
     def admit(self, pod: Pod, source: str) -> AdmissionResult:
         """Decide whether a pod can be admitted now. The node capacity check is skipped if a kubelet has admitted the pod."""
-        node = None if admitted_by_kubelet(source) else self.node
         devices = self.devices_of(pod)
-        admit = partial(admit_pod, self.managers, node, self.state, pod, self.seen.hugepages, amounts=self.amounts)
+        admit = partial(admit_pod, self.as_admission_node().for_source(source), pod, amounts=self.amounts)
         result = None
         if self.managers.ignored_hint is not PlacementHint.CLAIMS:
             unpinned = None if devices is None else devices.unpinned
             result = admit_beside_claims(self.managers, pod, self.seen.devices, admit, unpinned)
         if result is None:
             result = admit_without_claims(pod, devices, admit)
-        if self.seen.paused and result.admitted and holds(result.grants, pod.uid):
-            return paused(result)
-        if result.admitted:
+        if result.has_room:
             return result
         if self.adviser is not None and (advised := self.adviser(self, pod, source, result)):
             return advised

@@ -16,17 +16,14 @@ from pinfold.policies.node_fit import describe_resize_reservations
 from pinfold.policies.pods.charge import pod_with_resources_in_use
 from pinfold.policies.pods.cpu_preferences import grant_preferences
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.rejection import PAUSED_MESSAGE
 from pinfold.policies.resize.decide import ResizeResult, decide_resize, retry_order
 from pinfold.policies.resize.granted import resize_granted, unpin_ineligible
 from pinfold.policies.resize.shortfall import pinned_shortfall, surely_lacks_cpus
 from pinfold.policies.resize.state import answered
 from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.reconcile import resize_events
-from pinfold.reconcile.beside_kubelet import (
-    PAUSED_MESSAGE,
-    describe_obstacle,
-    resized,
-)
+from pinfold.reconcile.beside_kubelet import describe_obstacle, resized
 from pinfold.reconcile.devices.assigned import (
     asks_for_a_place,
     assume_unknown_gpus,

@@ -29,8 +29,8 @@ from pinfold.model.state import PodPhase, PodRecord, State
 from pinfold.policies.available import available
 from pinfold.policies.grants import remove
 from pinfold.policies.managers import Managers
+from pinfold.policies.rejection import PAUSED
 from pinfold.policies.topologymanager.options import TopologyPolicyName
-from pinfold.reconcile.beside_kubelet import PAUSED
 from pinfold.reconcile.devices.assigned import DEVICES_AWAITED, lacks_tokens
 
 _TOKENS_PER_CPU = 4  # a pod that shrinks keeps its tokens

@@ -166,7 +166,7 @@ def predict_admission(
     if not outcomes:
         why = _describe_kubelet_rejection(managers, state, variants[0], inventory)
         return _rejected_by_kubelet(managers, state, pod, inventory, "TopologyAffinityError", why)
-    best = min(outcomes, key=lambda each: (not each.verdict.admitted, bool(each.misaligned)))
+    best = min(outcomes, key=lambda each: (not each.verdict.has_room, bool(each.misaligned)))
     best = replace(best, may_not_fit=None in chain(*found) or not all(each.verdict.admitted for each in outcomes))
     names = ", ".join(sorted({each.resource for each in requests}))
     if any(len(choices) > _MAX_CHOICES for choices in found):

@@ -16,6 +16,7 @@ from pinfold.model.quantity import Quantity
 from pinfold.model.state import EMPTY_STATE, Grants, PodRecord
 from pinfold.pods.formats.allocation_fields import block_objects
 from pinfold.pods.formats.stored_pods import decode_logged_pod
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.allocation.result import AdmissionResult
@@ -170,9 +171,15 @@ def _admit_with_capacity_check(
 
     kubelet_admitted: whether a kubelet has already admitted the pod. If so, the allocatable resources are not checked.
     """
-    state = replace(EMPTY_STATE, grants=node.grants, pods=node.pods)
-    fit = None if kubelet_admitted else capacity
-    return admit_pod(node.managers, fit, state, pod, devices=devices, amounts=node.amounts, reserved=node.reserved)
+    facts = AdmissionNode(
+        managers=node.managers,
+        capacity=None if kubelet_admitted else capacity,
+        state=replace(EMPTY_STATE, grants=node.grants, pods=node.pods),
+        hugepages=None,
+        is_paused=False,
+        is_standalone=not kubelet_admitted,
+    )
+    return admit_pod(facts, pod, devices, node.amounts, reserved=node.reserved)
 
 
 def _replay_restart(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:

@@ -33,6 +33,7 @@ from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import RawCPU, discover
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import guaranteed
+from tests.harness.snapshots import snapshot_of
 from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, queue
 
 INF = float("inf")
@@ -133,7 +134,7 @@ class Case:
         return replace(named(name, *containers), labels=labels)
 
     def admit(self, state, pod, now: float = 50.0):
-        verdict = admit_pod(self.managers, self.node, state, pod)
+        verdict = admit_pod(snapshot_of(self.managers, self.node, state), pod)
         record = PodRecord(pod, admitted_seconds=now, source="manifests")
         return replace(state, grants=verdict.grants, pods={**state.pods, pod.uid: record}) if verdict.admitted else None
 

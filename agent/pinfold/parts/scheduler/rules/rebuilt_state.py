@@ -94,11 +94,7 @@ class RebuiltState:
         reserved = [
             replace(each, is_soft=False) for each in effective_reservations(managers, state.grants, state.pods.values())
         ]
-
-        def admit(pod: Pod, devices: PodDevices | None) -> AdmissionResult:
-            return admit_pod(managers, None, state, pod, self.inputs.hugepages, devices, reserved=reserved)
-
-        return admit
+        return partial(admit_pod, self.inputs.describe_node(state), reserved=reserved)
 
     def bind(self, pod: Pod, *, is_late: bool = False) -> list[RebuiltState]:
         """Return the states after a pod's binding: one for each choice of devices that the kubelet can make.

@@ -59,8 +59,9 @@ class Trial:
         return replace(state, pods=without_keys(state.pods, gone), grants=remove_all(self.managers, state.grants, gone))
 
     def admit(self, state: State, pod: Pod) -> State | None:
-        """Return the state with the pod, whatever its queue says; None if the node has no room."""
-        verdict = admit_pod(self.managers, self.node, state, pod, self.seen.hugepages, None, self.amounts)
+        """Return the state with the pod, whatever its queue says and even during a pause; None if the node has no room."""
+        node = replace(self.seen.describe_node(self.managers, self.node, state), is_paused=False)
+        verdict = admit_pod(node, pod, amounts=self.amounts)
         if not verdict.admitted:
             return None
         return replace(state, grants=verdict.grants, pods={**state.pods, pod.uid: PodRecord(pod)})

@@ -14,7 +14,6 @@ from itertools import count, islice
 from pinfold.errors import BadInputError
 from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask
-from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod, add
 from pinfold.model.resource_claims import is_driver_name
 from pinfold.model.state import EMPTY_STATE, nodes_of
@@ -115,7 +114,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
     for number in count():
         pod = replace(template, uid=f"replica-{number}")
         state = replace(EMPTY_STATE, grants=inputs.free)
-        admit = partial(admit_pod, managers, None, state, pod, inputs.hugepages)
+        admit = partial(admit_pod, inputs.describe_node(state), pod)
         predicted = predict_admission(managers, state, pod, inputs.devices, admit)
         verdict, caveats = predicted.verdict, (*estimate, *filter(None, [predicted.caveat]))
         if not verdict.admitted:
@@ -140,11 +139,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
 
 
 def _describe_rejection(inputs: AdmissionInputs, pod: Pod, predicted: Prediction) -> str:
-    state = replace(EMPTY_STATE, grants=inputs.free)
-
-    def admit(trial_pod: Pod, devices: PodDevices | None) -> AdmissionResult:
-        return admit_pod(inputs.managers, None, state, trial_pod, inputs.hugepages, devices)
-
+    admit = partial(admit_pod, inputs.describe_node(replace(EMPTY_STATE, grants=inputs.free)))
     parts = [describe_cause(predicted.verdict.message), *name_devices(predicted.verdict, predicted.devices)]
     if remedy := advise_on_rejection(inputs.managers, pod, predicted.devices, admit):
         parts.append(remedy)

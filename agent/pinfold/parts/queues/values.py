@@ -107,6 +107,7 @@ class UncheckedConstraint(StrEnum):
     HOST_PORTS = "host ports"
     CONFIG_MAPS = "required ConfigMaps"
     RUNTIME_CLASS = "RuntimeClass"
+    BACKGROUND_PODS = "background pods"  # KAI-Scheduler's plugin `backgroundpods`, since 0.18
     NODE_PLACEMENT = "node selection and topology"  # checked unless the cluster counts as one node
     SETTINGS = "scheduler settings"  # of a SchedulingShard, not of a pod
 

@@ -85,6 +85,16 @@ def test_volume_warning_includes_running_pod_only_if_evicted_or_moved(gpus: int,
         assert ignored(documents, *command) == {"RESOURCE_CLAIMS": ["default/old"], **volumes}
 
 
+@pytest.mark.parametrize(("label", "is_reported"), [("true", True), ("false", False)])
+@pytest.mark.parametrize("place", [{"nodeName": "n1"}, {}], ids=["running", "pending"])
+def test_background_pod_is_reported(place: Document, label: str, is_reported: bool) -> None:
+    check = pod("check", template(1, {QUEUE: "team", "kai.scheduler/background": label}, **place))
+    documents = [*CLUSTER, check, pod("w", template(8))]
+    for command in (("reclaim", "--job", "w"), ("simulate",)):
+        assert ignored(documents, *command) == ({"BACKGROUND_PODS": ["default/check"]} if is_reported else {})
+        assert ("not checked: background pods of default/check" in run(documents, *command).stdout) is is_reported
+
+
 def test_total_flag_causes_node_selectors_to_be_ignored() -> None:
     documents = [*CLUSTER, pod("w", template(nodeSelector={"rack": "a"}))]
     assert ignored(documents, "simulate") == {}

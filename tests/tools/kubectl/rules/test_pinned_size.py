@@ -117,6 +117,16 @@ def test_pinned_container_in_a_crash_loop_is_no_success(state, name, expected):
     assert reason(document) == expected
 
 
+def test_crash_that_the_agent_has_reported_names_the_container_and_not_a_pending_pod():
+    node = Worker(small(memory_policy="None"), db("2"))
+    node.show(verification=NodeVerification({"db": {"exporter": APPLIED}}))
+    document = node.running_pod("db")
+    assert json.loads(document["metadata"]["annotations"][STATUS_ANNOTATION])["state"] == "Pending"
+    assert reason(document) == "the agent has not verified a running container of the pod"
+    find_status(document, "app")["state"] = {"waiting": {"reason": "CrashLoopBackOff"}}
+    assert reason(document) == "container app is not running"
+
+
 @pytest.mark.parametrize(
     ("ready_reason", "containers_ready", "is_outdated"),
     [("", "True", True), ("ReadinessGatesNotReady", "True", False), ("ContainersNotReady", "False", False)],

@@ -12,6 +12,7 @@ from pinfold.parts.queues.values import UncheckedConstraint
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 _ROOT_CA = "kube-root-ca.crt"  # mounted into every pod, and present in every namespace
+_BACKGROUND_LABEL = "kai.scheduler/background"
 _Object = Mapping[str, object]
 
 
@@ -20,7 +21,7 @@ def find_unchecked_constraints(pod: _Object) -> tuple[str, ...]:
 
     The result follows the order of the `UncheckedConstraint` enum.
     """
-    spec = _get_object_field(pod, "spec")
+    metadata, spec = _get_object_field(pod, "metadata"), _get_object_field(pod, "spec")
     found = {
         *_find_affinity_constraints(_get_object_field(spec, "affinity")),
         *_find_volume_and_container_constraints(spec),
@@ -30,8 +31,10 @@ def find_unchecked_constraints(pod: _Object) -> tuple[str, ...]:
     if spec.get("topologySpreadConstraints"):
         found.add(UncheckedConstraint.TOPOLOGY_SPREAD)
     # The API server has already merged the RuntimeClass into a stored pod.
-    if spec.get("runtimeClassName") and not _get_object_field(pod, "metadata").get("uid"):
+    if spec.get("runtimeClassName") and not metadata.get("uid"):
         found.add(UncheckedConstraint.RUNTIME_CLASS)
+    if _get_object_field(metadata, "labels").get(_BACKGROUND_LABEL) == "true":
+        found.add(UncheckedConstraint.BACKGROUND_PODS)
     return tuple(each for each in UncheckedConstraint if each in found) if found else ()
 
 

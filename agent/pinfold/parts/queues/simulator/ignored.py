@@ -11,13 +11,16 @@ from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.room import WHOLE, Room
 from pinfold.parts.queues.values import UncheckedConstraint
 
-# The constraints of a running pod that affect other pods: resource claims use quota, and anti-affinity excludes
-# neighbours.
-_WHILE_RUNNING = frozenset({UncheckedConstraint.RESOURCE_CLAIMS, UncheckedConstraint.POD_ANTI_AFFINITY})
+# The constraints of a running pod that affect other pods: resource claims use quota, anti-affinity excludes
+# neighbours, and a background pod makes room.
+_WHILE_RUNNING = frozenset(
+    {UncheckedConstraint.RESOURCE_CLAIMS, UncheckedConstraint.POD_ANTI_AFFINITY, UncheckedConstraint.BACKGROUND_PODS}
+)
 _EFFECTS = {
     UncheckedConstraint.RESOURCE_CLAIMS: "only the GPUs of known claims are counted, and no devices are selected",
     UncheckedConstraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
     UncheckedConstraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
+    UncheckedConstraint.BACKGROUND_PODS: "KAI plans as if they were absent, and evicts those that are in a job's way",
     UncheckedConstraint.NODE_PLACEMENT: (
         "the cluster is treated as a single node, because the input has no Nodes or a total capacity was specified"
     ),

@@ -109,12 +109,15 @@ def _check_agent(pod: Pod, running_ids: Mapping[str, str], *, needs_cpus: bool) 
         return Obstacle(f"annotation {STATUS_ANNOTATION}: {error}")
     if pinning is None:
         return Obstacle("no agent has reported the pod")
+    lasting = _list_lasting_containers(pod)
+    containers = [container for container in pinning.containers if container.name in lasting]
+    stopped = _describe_stopped_container(containers, running_ids)
+    if pinning.state is PodState.PENDING:  # not the pod's phase, which is Running after a crash
+        return Obstacle(stopped or "the agent has not verified a running container of the pod")
     # Such a pod lacks only CPUs, which its node does not pin.
     has_only_memory = pinning.state is PodState.NOT_PINNED and pinning.verified is not None and not needs_cpus
     if pinning.state is not PodState.PINNED and not has_only_memory:
         return Obstacle(f"the pod is {pinning.state}: {pinning.reason}")
-    lasting = _list_lasting_containers(pod)
-    containers = [container for container in pinning.containers if container.name in lasting]
     if difference := next(_compare_sizes(exclusive_requests(pod, _GATES), pinning, containers), ""):
         return Obstacle(f"the agent has not reported the new size: {difference}")
     if not any(container.cpus if needs_cpus else container.memory_nodes for container in containers):
@@ -123,11 +126,16 @@ def _check_agent(pod: Pod, running_ids: Mapping[str, str], *, needs_cpus: bool) 
         return Obstacle("the agent has not verified the pod's present spec; is it running, and as new as this plugin?")
     if pinning.verified.generation != pod.generation:
         return Obstacle("the agent has not verified the pod since its last change")
+    reason = stopped or describe_unverified_start(pinning, running_ids)
+    return Obstacle(reason) if reason else None
+
+
+def _describe_stopped_container(containers: list[ContainerPinning], running_ids: Mapping[str, str]) -> str:
+    """Name a container that has an allocation and is not running; "" if there is none."""
     for container in containers:
         if container.name not in running_ids and (container.cpus or container.memory_nodes):
-            return Obstacle(f"container {container.name} is not running")
-    restart = describe_unverified_start(pinning, running_ids)
-    return Obstacle(restart) if restart else None
+            return f"container {container.name} is not running"
+    return ""
 
 
 def describe_unverified_start(pinning: PodPinning, running_ids: Mapping[str, str]) -> str:

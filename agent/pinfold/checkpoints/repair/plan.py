@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from pinfold.checkpoints.repair.tolerance import DEFAULT_TOLERANCE_MIB
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.state import Grants, PodProblem, PodRecord, PolicyInForce
 from pinfold.model.versions import STRICT_RESERVATION
 from pinfold.policies.go_text import parse_bool
 
-DEFAULT_TOLERANCE_BYTES = 64 << 20
+DEFAULT_TOLERANCE_BYTES = DEFAULT_TOLERANCE_MIB << 20
 
 
 class RepairRule(StrEnum):

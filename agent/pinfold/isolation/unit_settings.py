@@ -42,10 +42,10 @@ from pinfold.pins.rules.start_commands import (
     StartHost,
     find_affinity_commands,
     mentions_affinity_command,
-    read_environment_file,
 )
 from pinfold.pins.unit_files import RUNTIME_DIRECTORY, UnitFileReader, UnitFileScan, read_script
 from pinfold.policies.host_units.conflicts import AFFINITY, ALLOWED_CPUS, PROCESS, Confinement
+from pinfold.support.parsing.systemd_syntax import decode_environment_file
 
 _TYPES = (*WITH_COMMANDS, ".slice")  # a scope exists only while it runs, so its cgroup shows its setting
 _CALL_SECONDS = 60.0  # systemd reads every unit file to list them
@@ -164,7 +164,7 @@ class UnitReader:
         for start in list_service_starts(files, partial(mentions_affinity_command, read_file=host.read_file)):
             environment = dict(start.environment)
             for path in start.environment_files:
-                environment |= read_environment_file(host.read_file(path) or "")
+                environment |= decode_environment_file(host.read_file(path) or "")
             for arguments in start.commands:
                 for command in find_affinity_commands(arguments, environment, host):
                     yield from (Confinement(start.cgroup, PROCESS, cpus) for cpus in command.list_needed_cpus(nodes))

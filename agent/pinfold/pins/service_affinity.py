@@ -22,11 +22,11 @@ from pinfold.pins.rules.start_commands import (
     AffinityCommand,
     StartHost,
     find_affinity_commands,
-    read_environment_file,
 )
 from pinfold.pins.services import ServiceError, list_cgroup_tree, list_service_cgroups
 from pinfold.pins.unit_files import read_script
 from pinfold.policies.pods.host_workloads import loadable_unit
+from pinfold.support.parsing.systemd_syntax import decode_environment_file
 
 _BEFORE_START = ("ExecCondition", "ExecStartPre")
 
@@ -120,7 +120,7 @@ def _read_environment(bus: SystemdBus, unit: str) -> dict[str, str]:
         name, _, value = assignment.partition("=")
         environment[name] = value
     for path, _ in _read_property(bus, unit, "EnvironmentFiles"):
-        environment |= read_environment_file(read_script(path) or "")
+        environment |= decode_environment_file(read_script(path) or "")
     if directory := _read_property(bus, unit, "WorkingDirectory"):
         environment["PWD"] = str(directory).removeprefix("!")  # systemd's mark for a directory that may be missing
     return environment

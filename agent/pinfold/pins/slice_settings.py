@@ -14,9 +14,10 @@ from pathlib import Path
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus, UnknownPropertyError
 from pinfold.enforcement.rules.pin_limits import CPU_QUOTA, Size
 from pinfold.errors import AgentError
-from pinfold.pins.formats.unit_files import decode_lines, expand_specifiers, unit_cgroup
+from pinfold.pins.formats.unit_files import expand_specifiers, unit_cgroup
 from pinfold.pins.rules.slice_settings import Line, Move, Unit, family_of, matters, select_effective_lines
 from pinfold.policies.pods.host_workloads import is_template, loadable_unit, uid_of_workload_slice
+from pinfold.support.parsing.systemd_syntax import decode_lines
 
 _ADDRESS_LISTS = ("IPAddressAllow", "IPAddressDeny")
 _UNCONFIGURED_SLICE = "pinfold_defaults.slice"  # it has only what slice.d gives to every slice, including those of pins

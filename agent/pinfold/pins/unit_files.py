@@ -19,7 +19,6 @@ from pinfold.enforcement.cgroups.systemd.drop_ins import TRANSIENT_UNITS
 from pinfold.enforcement.rules.systemd_units import is_pod_unit
 from pinfold.pins.formats.unit_files import (
     WITH_CGROUP,
-    Assignment,
     DropIn,
     UnitFiles,
     decode_assignments,
@@ -27,6 +26,7 @@ from pinfold.pins.formats.unit_files import (
 )
 from pinfold.pins.rules.start_commands import MAX_SCRIPT_CHARACTERS
 from pinfold.policies.host_units.conflicts import AFFINITY
+from pinfold.support.parsing.systemd_syntax import Assignment
 
 RUNTIME_DIRECTORY = "run/systemd"  # a daemon-reload replaces the generators' directories in it
 _SEARCH_PATH = (  # systemd.unit(5), in order of precedence

@@ -1,14 +1,20 @@
-"""A minimal parser of systemd unit files, sufficient for a kubelet's unit (systemd.service(5), systemd.exec(5))."""
+"""Reads the command and the environment of a kubelet's systemd unit (systemd.service(5), systemd.exec(5))."""
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from pinfold.support.parsing.systemd_syntax import (
+    decode_environment,
+    decode_environment_file,
+    decode_lines,
+    split_words,
+)
 
 MAX_BYTES = 1 << 20
 _UNIT_DIRECTORIES = (
@@ -52,25 +58,19 @@ def is_unit_enabled(root: Path, unit: str) -> bool:
 
 def read_unit(root: Path, unit: str) -> SystemdUnit | None:
     """Return a service's command and environment, or None if the service does not exist or is masked."""
-    commands: list[str] = []
-    plain: dict[str, str] = {}
-    files: list[str] = []
+    values: dict[str, list[str]] = {"ExecStart": [], "Environment": [], "EnvironmentFile": []}
     for path in _list_unit_files(root, unit):
-        for key, value in _parse_service_section(read_text(path)):
-            lists = {"ExecStart": commands, "EnvironmentFile": files}
-            if key == "Environment":
-                plain = {**plain, **_parse_assignments(_split_words(value))} if value else {}
-            elif key in lists:
-                lists[key][:] = [*lists[key], value] if value else []
-    if not commands:
+        for section, key, value in decode_lines(read_text(path)):
+            if section == "Service" and key in values:
+                values[key] = [*values[key], value] if value else []
+    if not values["ExecStart"]:
         return None
-    variables = dict(plain)
-    for name in files:
-        variables |= _parse_assignments(
-            _parse_environment_file(read_text(root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")))
-        )
-    words = [part for word in _split_words(commands[0]) for part in _expand_variables(word, variables)]
-    return SystemdUnit(unit, tuple(re.sub(r"\\+x20", " ", word) for word in words), variables)
+    variables = decode_environment(values["Environment"])
+    for name in values["EnvironmentFile"]:
+        path = root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")
+        variables |= decode_environment_file(read_text(path))
+    words = [part for word in split_words(values["ExecStart"][0]) for part in _expand_variables(word, variables)]
+    return SystemdUnit(unit, tuple(words), variables)
 
 
 def _list_unit_files(root: Path, unit: str) -> Iterator[Path]:
@@ -87,46 +87,10 @@ def _list_unit_files(root: Path, unit: str) -> Iterator[Path]:
     yield from (drop_ins[name] for name in sorted(drop_ins))
 
 
-def _parse_service_section(text: str) -> Iterator[tuple[str, str]]:
-    section = ""
-    for line in _join_continuation_lines(text):
-        if line.startswith("["):
-            section = line
-        elif section == "[Service]" and "=" in line:
-            key, _, value = line.partition("=")
-            yield key.strip(), value.strip()
-
-
-def _join_continuation_lines(text: str) -> Iterator[str]:
-    """Yield the logical lines: skip comments, and join lines that end with a backslash."""
-    kept = (line for line in text.splitlines() if not line.lstrip().startswith(("#", ";")))
-    for line in re.sub(r"\\(\n|$)", " ", "\n".join(kept)).splitlines():
-        if line.strip():
-            yield line.strip()
-
-
-def _parse_environment_file(text: str) -> Iterator[str]:
-    for line in _join_continuation_lines(text):
-        name, _, value = line.partition("=")
-        quoted = value[:1] in ("'", '"')
-        yield f"{name.strip()}={' '.join(_split_words(value)) if quoted else value}"
-
-
-def _parse_assignments(words: Iterator[str] | Sequence[str]) -> Mapping[str, str]:
-    return {name: value for name, found, value in (word.partition("=") for word in words) if found}
-
-
-def _split_words(text: str) -> list[str]:
-    try:
-        return shlex.split(text.replace(r"\x20", r"\\x20"))  # keeps systemd's escape of a space
-    except ValueError:  # an unbalanced quote; systemd would not start the unit either
-        return []
-
-
 def _expand_variables(word: str, variables: Mapping[str, str]) -> list[str]:
     """Expand variables as systemd does: a bare $NAME is split into words, and ${NAME} is substituted in place."""
     if alone := re.fullmatch(r"\$(\w+)", word):
-        return _split_words(variables.get(alone[1], ""))
+        return split_words(variables.get(alone[1], ""))
     return [re.sub(r"\$\{(\w+)\}", lambda found: variables.get(found[1], ""), word)]
 
 

@@ -1,19 +1,19 @@
 """Decodes the CPU settings in systemd's unit files, and merges them as systemd does.
 
-Sources: systemd.syntax(7); systemd.unit(5) for drop-ins, templates and aliases; systemd.exec(5);
+Sources: systemd.unit(5) for drop-ins, templates and aliases; systemd.exec(5);
 systemd.resource-control(5); systemd-system.conf(5).
 """
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pinfold.model.cpuset import MAX_CPUS, CPUListError, CPUSet, union
 from pinfold.policies.host_units.conflicts import AFFINITY, ALLOWED_CPUS, Confinement
+from pinfold.support.parsing.systemd_syntax import Assignment, decode_environment, decode_lines, split_words
 
 WITH_COMMANDS = (".service", ".socket", ".mount", ".swap")  # the unit types that have CPUAffinity=
 WITH_CGROUP = (*WITH_COMMANDS, ".slice", ".scope")
@@ -22,14 +22,6 @@ _KEYS = (AFFINITY, ALLOWED_CPUS, _NUMA_MASK, _SLICE)
 _COMMANDS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
 _START_KEYS = (*_COMMANDS, "Environment", "EnvironmentFile", "WorkingDirectory")
 _ANY_KEY = re.compile(rf"^\s*(?:{'|'.join(_KEYS)})\b", re.MULTILINE)
-
-
-class Assignment(NamedTuple):
-    """One `key=value` line of a unit file."""
-
-    section: str
-    key: str
-    value: str
 
 
 class DropIn(NamedTuple):
@@ -69,24 +61,6 @@ def decode_assignments(text: str, *, with_commands: bool = False) -> tuple[Assig
     if not with_commands and not _ANY_KEY.search(text):
         return ()
     return tuple(each for each in decode_lines(text) if each.key in keys)
-
-
-def decode_lines(text: str) -> list[Assignment]:
-    """Return all assignments in a unit file. As in systemd, invalid lines are ignored."""
-    found, section, continued = [], "", ""
-    for part in (*re.split(r"\r\n|[\r\n]", text.removeprefix("\ufeff")), ""):
-        if part.lstrip().startswith(("#", ";")):
-            continue
-        if (len(part) - len(part.rstrip("\\"))) % 2:
-            continued += f"{part[:-1]} "
-            continue
-        line, continued = (continued + part).strip(), ""
-        key, equals, value = (each.strip() for each in line.partition("="))
-        if line.startswith("[") and line.endswith("]"):
-            section = line[1:-1]
-        elif equals and key:
-            found.append(Assignment(section, key, value))
-    return found
 
 
 def find_unit_settings(files: UnitFiles, cgroups: Collection[str], nodes: Mapping[int, CPUSet]) -> list[Confinement]:
@@ -129,8 +103,7 @@ def list_service_starts(files: UnitFiles, is_relevant: Callable[[str], bool]) ->
         for _, key, value in lines:
             if key in values:
                 values[key] = [*values[key], expand_specifiers(value, name, "*")] if value else []
-        words = (word.partition("=") for line in values["Environment"] for word in _split_words(line))
-        environment = {variable: value for variable, _, value in words}
+        environment = decode_environment(values["Environment"])
         if directories := values["WorkingDirectory"]:
             environment["PWD"] = directories[-1].removeprefix("-")
         yield ServiceStart(
@@ -144,15 +117,8 @@ def list_service_starts(files: UnitFiles, is_relevant: Callable[[str], bool]) ->
 def _split_command(line: str) -> list[str]:
     """Return a command's program and arguments. With the prefix "@", the second word is only the process's name."""
     command = line.lstrip("@-:+!|")
-    words = _split_words(command)
+    words = split_words(command)
     return [*words[:1], *words[2:]] if "@" in line.removesuffix(command) else words
-
-
-def _split_words(line: str) -> list[str]:
-    try:
-        return shlex.split(line)
-    except ValueError:  # an unbalanced quote, which systemd rejects too
-        return []
 
 
 def _has_settings(lines: Iterable[Assignment] | None) -> bool:

@@ -90,12 +90,6 @@ class _Caller:
     runs: Truth = Truth.YES
 
 
-def read_environment_file(text: str) -> dict[str, str]:
-    """Return the variables of an `EnvironmentFile=`."""
-    assignments = re.findall(r"(?m)^[ \t]*(\w+)[ \t]*=(.*)$", text)
-    return {name: value.strip().strip("'\"") for name, value in assignments}
-
-
 def find_affinity_commands(
     arguments: Sequence[str], environment: Mapping[str, str], host: StartHost, skipped: set[str] | None = None
 ) -> list[AffinityCommand]:

@@ -6,33 +6,30 @@ would lack its CPU at the next boot.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from pinfold.checkpoints.files import FileOps, replace_file
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.small_file import SmallFile
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.policies.host_units.conflicts import Confinement
+from pinfold.support.parsing.fields import Field
 
 _SCHEMA = 1
 
 
 class ConflictsFileError(AgentError):
-    """The units that share exclusive CPUs cannot be saved."""
+    """The units that share exclusive CPUs cannot be read or saved."""
 
     hint = "check the state directory's permissions and free space; until then, such a unit can lack its CPUs in a boot"
 
 
 def load_conflicts(path: Path) -> tuple[Confinement, ...]:
     """Return the saved units; none if the file is unusable. The agent finds those that run again."""
-    with suppress(OSError, AgentError, ValueError, LookupError, TypeError, AttributeError):
-        document = json.loads(path.read_bytes())
-        return tuple(
-            Confinement(str(each["cgroup"]), each["setting"], CPUSet.parse(each["cpus"]), CPUSet.parse(each["last"]))
-            for each in (document["units"] if document["schema"] == _SCHEMA else ())
-        )
+    with suppress(ConflictsFileError):
+        return _open(path).load(_decode_conflicts, ())
     return ()
 
 
@@ -44,8 +41,21 @@ def save_conflicts(path: Path, conflicts: Sequence[Confinement]) -> None:
     ]
     try:
         if units:
-            replace_file(FileOps(), path, json.dumps({"schema": _SCHEMA, "units": units}).encode())
+            _open(path).save({"units": units})
         else:
             path.unlink(missing_ok=True)
     except OSError as error:
         raise ConflictsFileError(f"{path}: {error.strerror}") from error
+
+
+def _open(path: Path) -> SmallFile:
+    return SmallFile(path, FileOps(), _SCHEMA, ConflictsFileError)
+
+
+def _decode_conflicts(root: Field) -> tuple[Confinement, ...]:
+    return tuple(map(_decode_conflict, root["units"].elements()))
+
+
+def _decode_conflict(unit: Field) -> Confinement:
+    cpus, last_cpus = CPUSet.parse(unit["cpus"].text()), CPUSet.parse(unit["last"].text())
+    return Confinement(unit["cgroup"].text(), unit["setting"].text(), cpus, last_cpus)

@@ -5,34 +5,36 @@ It is valid only until the reboot, so it is in /run, where a full disk cannot pr
 
 from __future__ import annotations
 
-import json
+from dataclasses import replace
 from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from pinfold.checkpoints import file_names
-from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.small_file import SmallFile
 from pinfold.errors import AgentError
 from pinfold.isolation.rules.cpus import Key, OriginalHostAffinities, SavedAffinity
 from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.model.cpuset import CPUSet
+from pinfold.support.parsing.fields import Field
 
 _SCHEMA = 2  # schema 1 lacks `wider`
-_MAX_BYTES = 64 << 20
 
 
 class HostRecordError(AgentError):
     """The file that stores the host's original CPU settings cannot be read or saved."""
 
     hint = (
-        "check the permissions and the free space of /run/pinfold; until then, no further host settings are restricted"
+        "check the permissions and the free space of /run/pinfold, or reboot if a newer pinfold wrote the file; "
+        "until then, no further host settings are restricted"
     )
 
 
 class DamagedHostRecordError(HostRecordError):
     """The file that stores the host's original CPU settings is corrupt, so these settings are lost."""
 
-    hint = "reboot to restore the host's original CPU settings; pods are not affected"
+    hint = "the host's original CPU settings are lost; reboot to restore them; pods are not affected"
 
 
 class HostRecordFile:
@@ -46,8 +48,8 @@ class HostRecordFile:
         owner = str(state_directory.absolute()).replace("/", "-")
         self.path = root / "run/pinfold" / f"{file_names.HOST_ISOLATION}{owner}"
         self._former_path = state_directory / file_names.HOST_ISOLATION  # of release 0.10.0, until the next save
-        self._boot_id = boot_id
         self._files = files or FileOps()
+        self._file = SmallFile(self.path, self._files, _SCHEMA, HostRecordError, DamagedHostRecordError, boot_id)
 
     def exists(self) -> bool:
         return self._files.exists(self.path) or self._files.exists(self._former_path)
@@ -58,19 +60,7 @@ class HostRecordFile:
         Raises HostRecordError.
         """
         path = self.path if self._files.exists(self.path) else self._former_path
-        try:
-            found = json.loads(read_first_bytes(self._files, path, _MAX_BYTES))
-            is_current, schema = found["bootId"] == self._boot_id, found["schema"]
-            if not is_current or schema in (1, _SCHEMA):
-                return _decode_record(found) if is_current else OriginalHostAffinities()
-        except FileNotFoundError:
-            return OriginalHostAffinities()
-        except OSError as error:
-            raise HostRecordError(f"{path}: {error.strerror}") from error
-        except (AgentError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
-            raise DamagedHostRecordError(f"{path} is damaged, so the original values are lost") from error
-        hint = "use the pinfold version that wrote this file, or reboot"
-        raise HostRecordError(f"{path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
+        return replace(self._file, path=path).load(_decode_record, OriginalHostAffinities())
 
     def save(self, record: OriginalHostAffinities) -> None:
         """Save the original settings.
@@ -81,7 +71,7 @@ class HostRecordFile:
             obsolete = [self._former_path]
             if record != OriginalHostAffinities():
                 self.path.parent.mkdir(parents=True, exist_ok=True)
-                replace_file(self._files, self.path, json.dumps(self._encode(record)).encode(), sync=False)
+                self._file.save(self._encode(record), sync=False)
             else:
                 obsolete.append(self.path)
             for path in filter(self._files.exists, obsolete):
@@ -102,10 +92,11 @@ class HostRecordFile:
             for (part, name), each in record.saved.items()
         ]
         bans = {pid: str(cpus) for pid, cpus in record.bans.items()}
-        return {"schema": _SCHEMA, "bootId": self._boot_id, "saved": saved, "irqs": record.irqs, "bans": bans}
+        return {"saved": saved, "irqs": record.irqs, "bans": bans}
 
 
-def _decode_record(document: Any) -> OriginalHostAffinities:
+def _decode_record(root: Field) -> OriginalHostAffinities:
+    document: Any = root.value
     return OriginalHostAffinities(
         {
             _decode_key(each): SavedAffinity(

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 from pinfold.checkpoints import file_names
-from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.small_file import SmallFile
 from pinfold.errors import AgentError
 from pinfold.explain.rules.eviction_backoff import History, Repeats, Series
-from pinfold.support.parsing.fields import Field, FieldError
+from pinfold.support.parsing.fields import Field
 
 _SCHEMA = 1
-_MAX_BYTES = 16 << 20
 
 
 class EvictionHistoryError(AgentError):
@@ -23,25 +22,12 @@ class EvictionHistoryError(AgentError):
 
 def load_history(directory: Path, files: FileOps) -> History:
     """Return the saved history. Raises EvictionHistoryError."""
-    path, history = directory / file_names.EVICTION_HISTORY, {}
-    try:
-        root = Field(json.loads(read_first_bytes(files, path, _MAX_BYTES)))
-        if (schema := root["schema"].integer()) != _SCHEMA:
-            raise root["schema"].error(f"is {schema}, but this version supports only {_SCHEMA}")
-        for entry in root["series"].elements():
-            series = Series(entry["namespace"].text(), entry["prefix"].text(), bool(entry["hasRun"].boolean()))
-            uids = frozenset(uid.text() for uid in entry["earlierUIDs"].elements())
-            history[series] = Repeats(entry["count"].count(1), entry["lastSeconds"].number(), uids)
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, RecursionError, FieldError) as error:
-        raise EvictionHistoryError(f"{path} cannot be used: {error}") from error
-    return history
+    return _open(directory, files).load(_decode_history, {})
 
 
 def save_history(directory: Path, files: FileOps, history: History) -> None:
     """Replace the file. Raises EvictionHistoryError."""
-    path = directory / file_names.EVICTION_HISTORY
+    file = _open(directory, files)
     entries = [
         {
             "namespace": series.namespace,
@@ -54,6 +40,19 @@ def save_history(directory: Path, files: FileOps, history: History) -> None:
         for series, repeats in history.items()
     ]
     try:
-        replace_file(files, path, json.dumps({"schema": _SCHEMA, "series": entries}).encode())
+        file.save({"series": entries})
     except OSError as error:
-        raise EvictionHistoryError(f"{path} cannot be saved: {error.strerror}") from error
+        raise EvictionHistoryError(f"{file.path} cannot be saved: {error.strerror}") from error
+
+
+def _open(directory: Path, files: FileOps) -> SmallFile:
+    return SmallFile(directory / file_names.EVICTION_HISTORY, files, _SCHEMA, EvictionHistoryError)
+
+
+def _decode_history(root: Field) -> History:
+    history = {}
+    for entry in root["series"].elements():
+        series = Series(entry["namespace"].text(), entry["prefix"].text(), bool(entry["hasRun"].boolean()))
+        uids = frozenset(uid.text() for uid in entry["earlierUIDs"].elements())
+        history[series] = Repeats(entry["count"].count(1), entry["lastSeconds"].number(), uids)
+    return history

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from pinfold.checkpoints import file_names
-from pinfold.checkpoints.files import FileOps, read_first_bytes
+from pinfold.checkpoints.files import FileOps
+from pinfold.checkpoints.small_file import SmallFile
 from pinfold.enforcement.cgroups.files import CgroupFiles, cgroup_and_descendants
 from pinfold.errors import AgentError
 from pinfold.support.parsing.fields import Field, FieldError
 
-_MAX_BYTES = 4 << 20
 _UNLIMITED_BYTES = (1 << 63) - 1
 _STEP_BYTES = 32 << 20  # a hold has approached its value in such steps
 
@@ -26,19 +25,19 @@ class MemoryHoldsError(AgentError):
 def lift_memory_holds(state_directory: Path, cgroup_root: Path, cgroups: CgroupFiles) -> None:
     """Restore the limits and the OOM killers, and then delete the file. Raises MemoryHoldsError after it has tried each pod."""
     path = state_directory / file_names.MEMORY_HOLDS
+    file = SmallFile(path, FileOps(), 1, MemoryHoldsError, may_be_blank=True)
+    if not file.files.exists(path):
+        return
     failures = []
     try:
-        data = read_first_bytes(FileOps(), path, _MAX_BYTES).strip(b"\0")  # it is empty after a power failure
-        for _, pod in Field(json.loads(data))["pods"].entries() if data else ():
+        for _, pod in file.load(lambda root: root["pods"], Field(None)).entries():
             try:
                 _lift_pod(pod, cgroup_root, cgroups)
             except (OSError, FieldError) as error:
                 failures.append(f"pod {pod['name'].text()}: {error}")
         if not failures:
-            path.unlink()
-    except (FileNotFoundError, NotADirectoryError):
-        return
-    except (OSError, ValueError, RecursionError, FieldError) as error:
+            path.unlink(missing_ok=True)
+    except (OSError, ValueError, FieldError) as error:
         failures.append(str(error))
     if failures:
         raise MemoryHoldsError(f"the memory limits in {path} are not lifted: {'; '.join(failures)}")

@@ -1,7 +1,7 @@
 """Run benchmarks, print the results, and optionally record them.
 
 python -m benchmarks                        run every benchmark and print a table
-python -m benchmarks take_cpus pods         run only these benchmarks or curves
+python -m benchmarks take_cpus numa         run only these benchmarks or curves
 python -m benchmarks --curves --record      run everything and write build/performance
 """
 

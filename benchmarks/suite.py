@@ -26,11 +26,8 @@ BENCHMARKS = {
     "systemd_start": "only the start beside 10 shared pods of `systemd`, in more rounds (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
-    "admission": "admission of a pod, state write included",
-    "admit_list": "admission of up to 4,096 pods at once (CPU time)",
     "month": "pinned databases, waiting pods and alerts in simulated months of a node with pinned memory",
     "state_write": "one durable state write",
-    "enforce": "from a change to written cpusets (root)",
     "gate": "start of a container that waits for its CPUs (root)",
     "gate_busy": "what the gate adds to a start on a saturated shared pool (root)",
     "gate_explain": "what the gate adds to a start while `pinfold explain` checks 1,000 workloads",
@@ -48,7 +45,6 @@ BENCHMARKS = {
     "idle_threads": "CPU of an idle agent that checks 20,000 threads in 250 pods, beside the previous release (root)",
     "idle_beside": "wake-ups of an idle agent on a Kubernetes node, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
-    "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",
     "reclaim": "reclaim on a host with many pods, compared with the previous release (CPU time)",
     "accountant": "the queue accountant as a process",
     "fleet": "the accountant with 5,000 nodes and 150,000 pods, compared with the previous release",
@@ -60,10 +56,6 @@ BENCHMARKS = {
 CURVES = {
     "cpus": "CPUs, 16 to 1,024",
     "numa": "NUMA nodes, 1 to 64",
-    "pods": "pods, 10 to 1,000",
-    "containers": "containers per pod, 1 to 50",
-    "clients": "PodResources clients, 1 to 256",
-    "queue_count": "queues, 10 to 10,000",
 }
 
 

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from itertools import cycle
 from pathlib import Path
 
-from benchmarks.decisions.bench_admission import ROOM, managers
+from benchmarks.decisions.scenes import ROOM, managers
 from benchmarks.harness.disks import disks
 from benchmarks.harness.figure import Figure, Scale, repeated
 from benchmarks.harness.problems import WrongResultError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from benchmarks.decisions.bench_admission import admit_pod, scene
 from benchmarks.decisions.bench_hints import POLICIES, REQUEST_SIZES, build, decide
+from benchmarks.decisions.scenes import admit_pod, scene
 from benchmarks.harness.curve import Curve, Series
 from benchmarks.harness.figure import Scale, least_cpu
 

@@ -1,1 +1,1 @@
-"""Real cgroups and a real runtime: cpuset writes, container starts, and the latency of a pinned process."""
+"""Real cgroups and a real runtime: container starts, and the latency of a pinned process."""

@@ -26,7 +26,6 @@ ROW = Row(
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
 NEED_ROOT = (
-    "enforce",
     "gate",
     "gate_busy",
     "idle",
@@ -43,7 +42,7 @@ NEED_ROOT = (
 NEED_HISTORY = ("commands", "fleet", "reclaim")
 NEED_CLUSTER = ("burst", "devices", "kubelet", "placement", "resize", "threads")  # each starts a cluster
 # each takes over 30 s at its smallest size
-SLOW = ("accountant", "commands", "fleet", "pods", "queue_rules", "startup", "systemd", "systemd_start")
+SLOW = ("accountant", "commands", "fleet", "queue_rules", "startup", "systemd", "systemd_start")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 

@@ -1,25 +1,14 @@
-"""Time of one pod admission including the state write, compared with a reference model.
+"""The nodes on which a pod's admission is timed.
 
-The machines have two sockets, two threads per core, uncore caches of 8 cores,
-two reserved CPUs, static CPU and memory policies, and `restricted`. Ten Guaranteed pods are running when a pod with
-one or four containers of 2 CPUs and 1 GiB each arrives.
-
-The time covers the pod list, hints, merge, allocation, node fit, and the fsynced write to tmpfs or disk. The model
-(`tests.policies.admission.reference_admission`) only decides and writes nothing.
+The machines have two sockets, two threads per core, uncore caches of 8 cores, two reserved CPUs, static CPU and memory
+policies, and `restricted`. Ten Guaranteed pods are running when a pod arrives, whose containers have 2 CPUs and 1 GiB each.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from pathlib import Path
 
-from benchmarks.harness.disks import disks
-from benchmarks.harness.figure import Figure, Scale, milliseconds, repeated
 from benchmarks.harness.problems import WrongResultError
-from benchmarks.harness.row import Reference, Row
-from pinfold.checkpoints.store import StateStore
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
@@ -33,11 +22,9 @@ from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import Machine, RawCPU, discover
 from tests.harness.nodes import GIB, named
 from tests.harness.pods import guaranteed
-from tests.policies.admission.reference_admission import ReferenceNode
 
 INITIAL_PODS = 10
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
-NUMA_NODES = (2, 4, 8)
 
 
 @dataclass(frozen=True)
@@ -97,40 +84,3 @@ def admit_pod(here: Scene) -> State:
     if here.pod.uid not in state.pods:
         raise WrongResultError("the pod was not admitted")
     return state
-
-
-def measure_with_write(here: Scene, seconds: float, directory: Path) -> Figure:
-    """Measure the admission including the state write."""
-    with StateStore(directory) as store:
-        store.load(datetime.now(UTC))
-        store.save(here.state)
-        return repeated(lambda: store.save(admit_pod(here)), seconds)
-
-
-def measure_model(here: Scene) -> Figure:
-    """Measure one admission by the reference model, and check that it allocates the same CPUs."""
-    model = ReferenceNode(here.managers)
-    for each in here.there:
-        if model.admit(each.pod):
-            raise WrongResultError("the reference model rejected an initial pod")
-    took = milliseconds(lambda: model.admit(here.pod))
-    given = {name: str(cpus) for name, cpus in admit_pod(here).grants.cpu.entries[here.pod.uid].items()}
-    theirs = {name: str(CPUSet.of(cpus)) for (uid, name), cpus in model.tables.cpus.items() if uid == here.pod.uid}
-    if given != theirs:
-        raise WrongResultError(f"the reference model allocates {theirs}, but pinfold allocates {given}")
-    return Figure.of([took])
-
-
-def rows(scale: Scale) -> Iterator[Row]:
-    with disks() as places:
-        for cpus in scale.pick((128, 256), (128,)):
-            for containers in (1, 4):
-                for numa in scale.pick(NUMA_NODES, (2,)):
-                    here = scene(cpus, numa, containers)
-                    reference = Reference("reference model", measure_model(here))
-                    for disk, directory in places.items():
-                        yield Row(
-                            f"admit {containers} container{'s'[: containers - 1]}, {cpus} CPUs, {numa} NUMA nodes, {disk}",
-                            measure_with_write(here, 3 * scale.seconds, directory),
-                            reference=reference,
-                        )

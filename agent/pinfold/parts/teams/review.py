@@ -1,16 +1,24 @@
-"""Keeps the queues' rejections of manifest pods across restarts, and the problems of the pods in queues."""
+"""Keeps the queues' rejections of manifest pods across restarts, and the problems of the pods in queues.
+
+The file `queue_rejections` lists the waiting pods that a valid queue has rejected. Their rejections stand if the agent restarts
+while the queues cannot be read. Queues are optional, so their data is not in the state file.
+"""
 
 from __future__ import annotations
 
 import logging
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
+from pinfold.checkpoints import file_names
+from pinfold.checkpoints.files import sync_directory
+from pinfold.checkpoints.small_file import SmallFile
 from pinfold.daemon.decide.state import StateManager
+from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, ProblemKind
-from pinfold.parts.teams.rejections_file import QueueRejectionsError, QueueRejectionsFile
 from pinfold.parts.teams.rules.membership import QueueGate
 from pinfold.parts.teams.rules.review import (
     StandingRejections,
@@ -24,9 +32,17 @@ from pinfold.parts.teams.rules.review import (
 )
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.support.log import log_event
+from pinfold.support.parsing.fields import Field
 from pinfold.support.process.bounded_calls import BoundedCalls
 
+_SCHEMA = 1
 _log = logging.getLogger("pinfold")
+
+
+class QueueRejectionsError(AgentError):
+    """The `queue_rejections` file is unreadable, damaged or too new."""
+
+    hint = "pods that were waiting count as rejected until a valid queue allows them; check the disk"
 
 
 class QueueReview:
@@ -50,13 +66,15 @@ class QueueReview:
         self._ask_again = ask_again
         self._is_read_only = is_read_only
         self._calls = state_manager.calls or BoundedCalls()
-        self._file = QueueRejectionsFile(state_manager.directory, state_manager.file_ops)
+        path = state_manager.directory / file_names.QUEUE_REJECTIONS
+        self._file = SmallFile(path, state_manager.file_ops, _SCHEMA, QueueRejectionsError)
+        self._damaged_path = path.with_name(file_names.DAMAGED_QUEUE_REJECTIONS)
         self._saved: frozenset[str] | None = None  # None if the file's content is uncertain
         self._load_error: Problem | None = None  # set while the unusable file is still in place
         self.is_record_lost = False  # until all pods that may have been rejected are known
         self.problems: tuple[Problem, ...] = ()
         try:
-            self._saved = self._file.load()
+            self._saved = self._file.load(_decode_rejections, frozenset())
         except QueueRejectionsError as error:
             self._load_error = Problem.from_error(error, ProblemKind.QUEUES, [self._file.path])
             self.is_record_lost = True
@@ -99,7 +117,7 @@ class QueueReview:
 
     def _describe_damage(self) -> Problem | None:
         """Return the problem of an unusable file, or None. It lasts until that file is deleted, also across restarts."""
-        path, kept = self._file.path, self._file.damaged_path
+        path, kept = self._file.path, self._damaged_path
         if self._load_error or not os.path.lexists(kept):
             return self._load_error
         remedy = f"{QueueRejectionsError.hint}, and delete {kept}"
@@ -114,9 +132,12 @@ class QueueReview:
         self._saved = None
         try:
             if self._load_error:
-                self._calls.run("queue rejections", self._file.set_aside)
+                with suppress(FileNotFoundError):
+                    self._calls.run(
+                        "queue rejections", partial(self._file.files.rename, self._file.path, self._damaged_path)
+                    )
                 self._load_error = None
-            self._calls.run("queue rejections", partial(self._file.save, self.rejected))
+            self._calls.run("queue rejections", partial(_save_rejections, self._file, self.rejected))
         except OSError as error:
             advice = "check the disk; a restart would forget which pods the queues have rejected"
             return Problem(
@@ -124,3 +145,12 @@ class QueueReview:
             )
         self._saved = self.rejected
         return None
+
+
+def _decode_rejections(root: Field) -> frozenset[str]:
+    return frozenset(pod.text() for pod in root["pods"].elements())
+
+
+def _save_rejections(file: SmallFile, pods: frozenset[str]) -> None:
+    file.save({"pods": sorted(pods)})
+    sync_directory(file.files, file.path.parent)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -21,7 +22,24 @@ from pinfold.checkpoints.formats.state import (
     decode,
     encode,
 )
-from pinfold.model.state import Epoch, EpochError, PodPhase, State
+from pinfold.model.cpuset import CPUSet
+from pinfold.model.state import (
+    Affinity,
+    ContainerStart,
+    Epoch,
+    EpochError,
+    FirstGrant,
+    MemoryBlock,
+    MemoryState,
+    MemoryTable,
+    NUMANodeState,
+    PodPhase,
+    PodProblem,
+    Resize,
+    ResizeState,
+    Shortfall,
+    State,
+)
 from tests.harness.states import epochs, small_state, states
 
 
@@ -138,6 +156,68 @@ def test_schema_violation_error_names_the_field(change: Callable[[dict[str, obje
     change(payload)
     with pytest.raises(UnreadableStateError, match=path):
         decode(file_with_valid_checksum(payload))
+
+
+def state_with_every_field() -> State:
+    state, cpus, blocks = small_state(pods=1), CPUSet.of([1]), (MemoryBlock("memory", 1 << 30, 0b1),)
+    record = replace(
+        state.pods["uid-0"],
+        first=FirstGrant({"main": cpus}, {"main": blocks}, cpus, blocks),
+        resize=Resize(ResizeState.DEFERRED, shortfall=(Shortfall("cpu", 1, 0b1),)),
+        affinities={"main": Affinity(0b1, True)},
+        starts={"main": ContainerStart(cpus, "1")},
+        unplaced=PodProblem("Reason", "message"),
+        degraded=PodProblem("Reason", "message"),
+    )
+    machine = {0: NUMANodeState(1, 0b1, {"memory": MemoryTable(5, 1, 4, 1, 3)})}
+    memory = MemoryState(machine, {"uid-0": {"main": blocks}}, {"uid-0": blocks})
+    policy = replace(state.policy, reserved_memory={0: {"memory": 1}})
+    return replace(state, policy=policy, grants=replace(state.grants, memory=memory), pods={"uid-0": record})
+
+
+def list_fields(value: Any, path: str = "") -> Iterator[tuple[str, dict[str, Any], str]]:
+    """Yield the path of each field, its object and its name. A `pod` has the format of Kubernetes, with its own defaults."""
+    if isinstance(value, list):
+        for element in value:
+            yield from list_fields(element, path)
+    elif isinstance(value, dict):
+        for name in list(value):
+            yield f"{path}.{name}", value, name
+            if name != "pod":
+                yield from list_fields(value[name], f"{path}.{name}")
+
+
+def is_accepted(payload: dict[str, object]) -> bool:
+    try:
+        decode(file_with_valid_checksum(payload))
+    except UnreadableStateError:
+        return False
+    return True
+
+
+def test_rejects_a_missing_field_at_any_depth_unless_it_is_optional() -> None:
+    payload, optional = payload_of(state_with_every_field()), set()
+    assert is_accepted(payload)
+    for path, parent, name in list_fields(payload):
+        value = parent.pop(name)
+        is_key_of_a_map = name in ("uid-0", "main", "0") or path.endswith(
+            (".0.memory.memory", "reserved_memory.0.memory")
+        )
+        if is_accepted(payload) and not is_key_of_a_map and name != "schema":
+            optional.add(path.removeprefix(".pods."))
+        parent[name] = value
+    assert optional == {"first.pod_cpus", "first.pod_memory", "resize", "affinities", "starts", "unplaced", "degraded"}
+
+
+def test_rejects_a_negative_size_or_count_at_any_depth() -> None:
+    payload, accepted = payload_of(state_with_every_field()), {}
+    for path, parent, name in list_fields(payload):
+        if type(value := parent[name]) is int and name != "schema":
+            parent[name] = -1
+            accepted[path] = is_accepted(payload)
+            parent[name] = value
+    assert {".memory.entries.uid-0.main.size", ".memory.machine.0.memory.memory.free"} <= accepted.keys()
+    assert [path for path in accepted if accepted[path]] == []
 
 
 def test_rejects_unknown_field_anywhere_in_pod() -> None:

@@ -74,7 +74,7 @@ class QueueReview:
         self.is_record_lost = False  # until all pods that may have been rejected are known
         self.problems: tuple[Problem, ...] = ()
         try:
-            self._saved = self._file.load(_decode_rejections, frozenset())
+            self._saved = self._file.load(_decode_rejections, frozenset[str]())
         except QueueRejectionsError as error:
             self._load_error = Problem.from_error(error, ProblemKind.QUEUES, [self._file.path])
             self.is_record_lost = True

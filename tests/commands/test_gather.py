@@ -17,6 +17,7 @@ from pinfold.topology.sysfs.files import MAX_FILE_BYTES
 from pinfold.topology.sysfs.reader import read_topology
 from tests.harness.agents import TWO_SOCKETS, Agent, running
 from tests.harness.forked import run_pinfold
+from tests.tools.replay.recordings import list_events
 
 SECRETS = ("payroll", "treasury", "auditor", "hush", "swordfish", "vault-uid-7")
 
@@ -98,23 +99,14 @@ def test_decisions_in_the_bundle_replay_with_the_same_outcome(agent: Agent, arch
     done = run_pinfold("replay", "--check", archive)
     assert done.returncode == 0, done.stdout
     records = [json.loads(line) for line in read_archive_files(archive)["decisions.jsonl"].splitlines()]
-    decided = [
-        (op["op"], outcome.get("admitted")) for r in records if r["kind"] == "admission"
-        for op, outcome in zip(r["input"]["ops"], r["want"]["ops"], strict=True)
-    ]  # fmt: skip
-    assert decided.count(("admit", True)) == 4
-    assert ("admit", False) in decided
-    assert decided.count(("remove", None)) == 1
+    events = list_events(records)
+    assert (events.count("admitted"), events.count("released"), "refused" in events) == (4, 1, True)
     assert done.stdout.split()[1] == str(len(records))
 
 
 @pytest.mark.long(light=True)
 def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None:
-    lines = (
-        read_archive_files(archive)["decisions.jsonl"]
-        .decode()
-        .replace('"assigned_cpus":"1-2,17-18"', '"assigned_cpus":"1-4"')
-    )
+    lines = read_archive_files(archive)["decisions.jsonl"].decode().replace('"1-2,17-18"', '"1-4"', 1)
     path = tmp_path / "changed.jsonl"
     path.write_text(lines)
     done = run_pinfold("replay", "--check", path)

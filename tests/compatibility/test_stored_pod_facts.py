@@ -17,6 +17,7 @@ from pinfold.policies.pods.cpu_preferences import granted_preferences, requested
 from pinfold.tools.support_bundle.redaction import Redaction
 from tests.comparison.report import convert_to_schema_3
 from tests.compatibility.stored import FACT_ANNOTATIONS, FIXTURES, assert_nothing_lost
+from tests.tools.replay.recordings import redacted
 
 STORED = FIXTURES / "stored-0.9.0/facts"
 NO_DEVICE = "there is no network interface, block device or PCI device with this name"
@@ -92,7 +93,7 @@ def test_user_cannot_set_a_fact():
 def test_decision_log_replays_with_the_node_of_a_device(capsys, tmp_path, is_redacted):
     records = map(json.loads, (STORED / "decisions.jsonl").read_text().splitlines())
     if is_redacted:
-        records = map(Redaction(b"salt").record, records)
+        records = redacted(records)
     (log := tmp_path / "log.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in records))
     with pytest.raises(SystemExit) as exited:
         main(["replay", "--check", str(log)])

@@ -41,6 +41,7 @@ PARTS = [  # a class stands for all of its methods
     "daemon.observe.memory:MemoryWatch",
     "daemon.observe.observer:describe_ignored_keys",
     "daemon.publish.events:EventRecorder.record_decisions",
+    "daemon.publish.events:EventRecorder.write_decision_log",
     "daemon.publish.taint_readiness:StartupTaint",
     "parts.device_plugin.feature:TokenAdvertiser",
     "daemon.node_status:isolcpus_warning",

@@ -18,7 +18,7 @@ from tests.harness.state_managers import started
 from tests.harness.waiting import wait_until
 from tests.occupancy.delivery.resizing_cluster import ResizingCluster
 from tests.support.kube.servers import served
-from tests.tools.replay.recordings import differences
+from tests.tools.replay.recordings import differences, read_records
 
 
 def test_agent_explain_and_replay_agree_across_a_restart_of_the_agent(tmp_path) -> None:
@@ -33,6 +33,7 @@ def test_agent_explain_and_replay_agree_across_a_restart_of_the_agent(tmp_path) 
         agent.until(lambda status: agent.cpus() == {"db": "1,17"})
         cluster.put("db", "2500m")
         wait_until(lambda: not decode((agent.state / "pinfold_state").read_bytes()).grants.cpu.entries)
+        wait_until(lambda: "resize-started" in (agent.state / file_names.DECISIONS).read_text())
         agent.kill()
         agent.start()
         preview = agent.control.call("explain", {"manifest": pod_text("other", "2")})["pods"][0]["json"]
@@ -40,9 +41,7 @@ def test_agent_explain_and_replay_agree_across_a_restart_of_the_agent(tmp_path) 
         agent.until_pod("other")
         assert agent.cpus()["other"] == preview["containers"][0]["cpus"] == "2,18"
         agent.stop()
-    lines = (agent.state / file_names.DECISIONS).read_text().splitlines()
-    assert json.loads(lines[-1])["input"]["ops"][0]["startCpus"] == {"own": {}, "shared": ["1,17"]}
-    assert not differences(list(map(json.loads, lines)))
+    assert differences(read_records(agent.state / file_names.DECISIONS)) == []
 
 
 class Kubelet(Node):

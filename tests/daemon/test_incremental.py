@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from pinfold.checkpoints.formats import state as state_format
+from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import add
 from pinfold.model.quantity import Quantity
@@ -30,13 +31,14 @@ from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.decision_log.records import SnapshotEncoder, decision_record
+from pinfold.reconcile.decision_log.rounds import DecisionRound
 from pinfold.reconcile.events import PodEvents
 from pinfold.reconcile.observation import Observation, Plan
 from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
 from pinfold.reconcile.wanted_pods import ending
 from tests.harness.states import EPOCH
 from tests.policies.nodes import machine, managers, pod
+from tests.tools.replay.recordings import differences, to_records
 
 ROOM = NodeCapacity({}, {"cpu": Quantity.of(20), "memory": Quantity.parse("30Gi"), "pods": Quantity.of(20)})
 MACHINE = machine({0: "0-3", 1: "4-7", 2: "8-11", 3: "12-15"})
@@ -186,16 +188,12 @@ def test_incremental_state_encoding_equals_full_encoding(some_steps: list[Step])
         assert json.dumps(state_format.encode_grants(state.grants), separators=(",", ":"))[1:-1].encode() in data
 
 
-def test_incremental_snapshot_encoding_equals_full_encoding(some_steps: list[Step]) -> None:
-    encoder = SnapshotEncoder()
+def test_decision_log_replays_although_it_has_only_changes(some_steps: list[Step]) -> None:
+    rounds = []
     for step in some_steps:
-        starts: tuple[State | str, ...] = (step.last.state, "")
-        whole, following = (
-            decision_record("id", "machine", step.managers.config, ROOM, start, step.plan.state, step.plan.decisions)
-            for start in starts
-        )
-        if following is not None:
-            assert encoder.encode(following, step.last.state) == json.dumps(whole, separators=(",", ":"))
+        inputs = step.managers, ROOM, DEFAULT_TOLERANCE_BYTES, step.last.state, step.last.refused, step.seen
+        rounds.append(DecisionRound(*inputs, step.plan, step.retry))
+    assert differences(to_records(rounds)) == []
 
 
 def test_incremental_podresources_response_matches_full_rebuild(some_steps: list[Step]) -> None:

@@ -48,12 +48,10 @@ class Server:
             own[GPU] = tuple(1 << numa for numa in gpus)
         if own:
             self.devices.pods[name] = {"app": own}
-        is_new, before = name not in self.pods, self.state
         pod = named(name, *others, guaranteed(str(cpus)), resources=resources)
         self.pods[name] = replace(pod, annotations={CPU_PREFERENCES: prefer} if prefer else {})
         self.node.reconcile(self.devices, *self.pods.values())
-        if is_new:
-            assert_replays(self.node, before)
+        assert_replays(self.node)
         return self.split(self.state.grants, name)
 
     def delete(self, name):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass, field, replace
 
+from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import DeviceNodes, NodeDevices
 from pinfold.model.pod import Pod
@@ -14,15 +14,14 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.decision_log.records import decision_record, topology_record
+from pinfold.reconcile.decision_log.rounds import DecisionRound
 from pinfold.reconcile.devices.assigned import AlignmentCache
 from pinfold.reconcile.observation import DecisionKind, Observation, Plan
-from pinfold.tools.replay.check import Tally, check
-from pinfold.tools.replay.runner import Context, answers
 from tests.harness.nodes import node
 from tests.harness.pods import amounts
 from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
+from tests.tools.replay.recordings import differences, to_records
 
 CAPACITY = NodeCapacity(amounts("cpu=8 memory=64Gi pods=110"), amounts("cpu=7 memory=64Gi pods=110"))
 
@@ -38,6 +37,7 @@ class Node:
     managers: Managers = field(default_factory=lambda: node(regular(16, numa=2), topology_policy="single-numa-node"))
     plan: Plan = field(default_factory=lambda: Plan(State(EPOCH)))
     alignments: AlignmentCache = field(default_factory=AlignmentCache)
+    last_round: DecisionRound | None = None
 
     def __post_init__(self) -> None:
         self.plan = Plan(replace(State(EPOCH), grants=fresh(self.managers)))
@@ -46,7 +46,9 @@ class Node:
         self, devices: NodeDevices, *pods: Pod, now: float = 100.0, source: str = "kubelet"
     ) -> list[DecisionKind]:
         seen = Observation([DesiredPod(pod, source) for pod in pods], now_seconds=now, devices=devices)
-        self.plan = decide(self.managers, CAPACITY, self.plan.state, seen, {}, alignments=self.alignments)
+        before = self.plan.state
+        self.plan = decide(self.managers, CAPACITY, before, seen, {}, alignments=self.alignments)
+        self.last_round = DecisionRound(self.managers, CAPACITY, DEFAULT_TOLERANCE_BYTES, before, {}, seen, self.plan)
         return [each.event for each in self.plan.decisions]
 
     @property
@@ -54,9 +56,6 @@ class Node:
         return self.plan.state.grants.cpu.entries.get("a", {}).get("app", CPUSet())
 
 
-def assert_replays(here, before):
-    machine = topology_record(here.managers.machine)
-    plan = here.plan
-    record = decision_record("r", machine["id"], here.managers.config, CAPACITY, before, plan.state, plan.decisions)
-    for source, line in answers(map(json.dumps, (machine, record)), Context()):
-        assert not check(source, line, Tally(), "0.18")
+def assert_replays(here):
+    """Check that the node's last reconciliation replays from its record."""
+    assert differences(to_records([here.last_round])) == []

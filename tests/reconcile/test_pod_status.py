@@ -11,12 +11,11 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.node_pods import decode_node_pod
 from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.policies.resize.state import as_status, effective_container_requests, effective_requests
-from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness import nodes
 from tests.harness.pods import sized, spelt
 from tests.policies.cpu_machines import regular
 from tests.reconcile.reconciling import Node
-from tests.tools.replay.recordings import differences, record_iterations
+from tests.tools.replay.recordings import differences, record_iterations, redacted
 
 Json = dict[str, Any]
 IN_PROGRESS = [{"type": "PodResizeInProgress", "status": "True"}]
@@ -145,14 +144,10 @@ def test_redundant_qos_class_in_status_does_not_change_state() -> None:
 
 
 def test_decision_based_on_qos_class_is_reproduced_by_replay() -> None:
-    records = list(
-        record_iterations(
-            Node().managers,
-            [[decode_desired_pod(pod(guaranteed_resources("2"), {"resources": {}}, qosClass="Guaranteed"))]],
-        )
-    )
-    assert records[1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "1-2"
-    assert differences(records) == differences([dict(Redaction(b"key").record(each)) for each in records]) == []
+    desired = decode_desired_pod(pod(guaranteed_resources("2"), {"resources": {}}, qosClass="Guaranteed"))
+    records = record_iterations(Node().managers, [[desired]])
+    assert list(records[1]["want"]["changes"]["cpus"][desired.pod.uid].values()) == ["1-2"]
+    assert differences(records) == differences(redacted(records)) == []
 
 
 @pytest.mark.parametrize(("reason", "effective"), [("Deferred", "5"), ("Infeasible", "3")])

@@ -36,8 +36,10 @@ from pinfold.pods.device_locality import capture_device_files
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.file_types import exists
 from pinfold.support.output import print_line
+from pinfold.support.parsing.json_text import compact
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.tools.support_bundle.archive import CONFIG, DECISIONS, SupportArchive
+from pinfold.tools.support_bundle.decisions import redact_record
 from pinfold.tools.support_bundle.redaction import Redaction
 from pinfold.topology.display.encoding import render_json
 from pinfold.topology.sysfs.capture import capture_topology_files
@@ -146,7 +148,7 @@ class _BundleCollector:
                 if self.redaction is None:
                     yield line
                 elif line.endswith(b"\n"):  # skip a last line that is truncated or still being written
-                    yield json.dumps(self.redaction.record(json.loads(line)), separators=(",", ":")).encode() + b"\n"
+                    yield compact(redact_record(self.redaction, json.loads(line))).encode() + b"\n"
 
 
 def _encode_json(value: object) -> bytes:

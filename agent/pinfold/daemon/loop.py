@@ -168,6 +168,7 @@ class Daemon:
     def run_first_iteration(self) -> Answers:
         """Run the first reconcile iteration, before any client is served, and return the initial PodResources responses."""
         self._run_iteration(resync=True)
+        self._write_decision_log()
         return self._outputs.publisher.answers
 
     def run(self) -> None:
@@ -220,7 +221,8 @@ class Daemon:
             self._run_iteration(resync=is_resync_due)
         if is_resync_due:
             self._enforcement.threads.begin_period(self._enforcement.located)
-        # This is no step of an iteration, because a container's start waits for those.
+        # These are no steps of an iteration, because a container's start waits for those.
+        self._write_decision_log()
         target = self._state_manager.snapshot.enforcement_target
         self._features.call("threads", "check", self._enforcement.check_threads, target, self.inbox.is_empty)
 
@@ -473,6 +475,13 @@ class Daemon:
 
     def _record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
         self._features.call("log of decisions", "record", self._recorder.record_decisions, before, decisions, seconds)
+
+    def _write_decision_log(self) -> None:
+        rounds = self._state_manager.drain_rounds()
+        if self._outputs.publisher.observe_only:
+            return
+        if self._features.call("log of decisions", "write", self._recorder.write_decision_log, rounds):
+            self.inbox.notify()  # the next iteration publishes the log's new condition
 
     def _maintain_files(self, *, resync: bool, has_decided: bool) -> None:
         """Copy the state to the kubelet's formats. A resync also looks for files that were removed or edited."""

@@ -93,9 +93,7 @@ def decide(
 def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
     """Serve running pods, then unplaced pods, then new pods. What one step releases is available to the next."""
     before = run.state
-    scope = run.seen.scope
-    if scope is None or not scope.is_valid_for_inputs(run.managers, before, run.seen.wanted):
-        scope = ReconciliationScope.for_all_pods(run.managers, before, run.seen.wanted)
+    scope = ReconciliationScope.of(run.managers, before, run.seen)
     run.uids = scope.uids
     record_starts(run)
 

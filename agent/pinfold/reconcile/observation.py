@@ -6,14 +6,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from pinfold.model.devices import NO_DEVICES, NodeDevices, PodDevices
+from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.pod import Pod
-from pinfold.model.resource_claims import ClaimedDevice
-from pinfold.model.state import PodProblem, PodRecord, StartCPUs, State
+from pinfold.model.state import PodProblem, PodRecord, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import INVALID_POD
-from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.node_fit import NodeCapacity
@@ -63,13 +61,8 @@ class Decision:
     message: str = ""  # for a resize: the message of the kubelet's Event
     hint: str = ""
     before: Pod | None = None  # for a resize: the pod at its previous size
-    devices: PodDevices | None = None  # the pod's known devices when it was placed
-    reserved: tuple[ResizeReservation, ...] = ()  # what waiting resizes had reserved at that time
     failed_manager: str = ""  # the resource manager that has rejected the pod
-    held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
-    claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them
     cause: str = ""  # why a resize waits or has failed
-    start_cpus: StartCPUs = field(default_factory=StartCPUs)  # those that an admission took into account
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,9 +136,13 @@ class ReconciliationScope:
         """Return a reconciliation scope that includes every pod."""
         return cls(managers, state, desired_pods, desired_pods, list(state.pods))
 
-    def is_valid_for_inputs(self, managers: Managers, state: State, desired_pods: Sequence[DesiredPod]) -> bool:
-        """Return whether this cached scope is still valid, which requires that it was computed from these same objects."""
-        return self.managers is managers and self.state is state and self.listed is desired_pods
+    @classmethod
+    def of(cls, managers: Managers, state: State, seen: Observation) -> ReconciliationScope:
+        """Return the observation's scope if it was computed from these same objects, and otherwise one with every pod."""
+        scope = seen.scope
+        if scope is not None and scope.managers is managers and scope.state is state and scope.listed is seen.wanted:
+            return scope
+        return cls.for_all_pods(managers, state, seen.wanted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,8 +163,6 @@ class Observation:
     # whether `alive` was read from cgroups; if so, an unlisted pod is gone once none of its containers is alive
     cgroups_seen: bool = False
     devices: NodeDevices = NO_DEVICES  # the devices that a kubelet has allocated to pods
-    # "namespace/name" -> why the pod's resize is rejected, whatever the admission handlers decide
-    over_queue: Mapping[str, str] = field(default_factory=dict)
     scope: ReconciliationScope | None = field(default=None, compare=False, repr=False)  # None: process every pod
     # UIDs of `pinfold pin` pods whose unit is deleted or masked; they keep their allocations only while no pod waits
     abandoned: tuple[str, ...] = ()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import threading
 from dataclasses import replace
 from functools import partial
@@ -66,7 +65,7 @@ def test_cpus_follow_claims_and_every_output_shows_the_devices(tmp_path):
         )
     (log,) = tmp_path.glob("**/decisions.jsonl")
     assert "0 differ" in command("replay", "--check", log)
-    assert json.dumps(first["claimedDevices"], separators=(",", ":")) in command("replay", log)
+    assert f'"driver":"{DRIVER}","name":"gpu-0","numa_node":0' in log.read_text()
 
 
 @pytest.mark.long

@@ -29,6 +29,7 @@ from tests.podresources.kubelets import Kubelet, device, holding, recorded, serv
 from tests.support.kube.servers import pod as listed
 from tests.support.kube.servers import served
 from tests.systemd.document import matches
+from tests.tools.replay.recordings import read_records
 
 
 @contextmanager
@@ -190,9 +191,13 @@ def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
         assert node.agent is not None
         node.agent.stop()
     decisions = tmp_path / "state" / "decisions.jsonl"
-    assert decisions.read_text().count('"devices"') == 4
+    records = read_records(decisions)
+    assert len({uid for record in records for uid in record["input"].get("changes", {}).get("devices", ())}) == 4
     found = CliRunner().invoke(cli, ["replay", "--check", str(decisions)])
-    assert (found.exit_code, found.output.strip().splitlines()[-1]) == (0, "replay: 5 ok, 0 differ, 0 known")
+    assert (found.exit_code, found.output.strip().splitlines()[-1]) == (
+        0,
+        f"replay: {len(records)} ok, 0 differ, 0 known",
+    )
 
 
 @pytest.mark.shared

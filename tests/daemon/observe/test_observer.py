@@ -21,6 +21,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.listed_pods import MAX_DELETED, PodCache
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.pods.sources.source import PodSourceRunner
+from pinfold.reconcile.observation import ReconciliationScope
 from pinfold.status.node_view import NodeSnapshots
 from pinfold.status.series import Counters
 from pinfold.support.process.bounded_calls import BoundedCalls
@@ -75,7 +76,7 @@ def test_only_changed_pods_are_reconciled(tmp_path: Path) -> None:
         kept, deleted, added = (DesiredPod(named(name, guaranteed("1"))) for name in "abc")
         state_manager.reconcile(observer.collect_inputs(ManifestListing((kept, deleted))))
         seen = observer.collect_inputs(ManifestListing((kept, added)))
-        assert seen.scope.is_valid_for_inputs(state_manager.managers, state_manager.state, seen.wanted)
+        assert ReconciliationScope.of(state_manager.managers, state_manager.state, seen) is seen.scope
         assert (seen.scope.wanted, seen.scope.uids) == ([added], [deleted.pod.uid])
 
 

@@ -8,15 +8,14 @@ from dataclasses import replace
 import pytest
 
 from pinfold.model.device_counts import CountedDevices
-from pinfold.model.devices import NodeDevices, PodDevices
+from pinfold.model.devices import NodeDevices
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.occupancy.annotations.admission_inputs import ADMISSION, decode_admission_inputs
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.publish import limit_node_annotations
 from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, PodPinning, decode_agent_status
-from pinfold.policies.topologymanager.devices import device_hints
-from pinfold.reconcile.decision_log.records import decode_devices, encode_devices
+from pinfold.reconcile.decision_log.records import decode_node_devices, encode_node_devices
 from pinfold.support.parsing.fields import FieldError
 from tests.harness.nodes import node
 from tests.occupancy.cluster.agents import Worker
@@ -87,10 +86,9 @@ def test_publishing_and_admitting_do_not_visit_each_device(monkeypatch):
     assert [each.fits for each in found] == ["Yes", "No"]
 
 
-@pytest.mark.parametrize("held", [{1: 1}, {1: 300}, {1: 150, 2: 150}, {2: 70, 4: 70}])
-def test_decision_record_lists_only_the_devices_that_affect_the_hints(held):
-    every = CountedDevices({1: 57_000, 2: 200, 4: 100, 6: 90})
-    devices = PodDevices({"app": {GPU: CountedDevices(held)}}, {GPU: every})
-    recorded = decode_devices(encode_devices(devices), "devices")
-    assert len(recorded.allocatable[GPU]) < 1000
-    assert device_hints(0b111, recorded) == device_hints(0b111, devices)
+def test_decision_log_counts_devices_instead_of_listing_them():
+    held, every = CountedDevices({1: 150, 2: 150}), CountedDevices({1: 57_000, 2: 200, 4: 100, 6: 90})
+    devices = NodeDevices({"a": {"app": {GPU: held}}}, {GPU: every})
+    text = json.dumps(encode_node_devices(devices))
+    assert len(text) < 1000
+    assert decode_node_devices(json.loads(text)) == devices

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from pinfold.daemon.publish.decision_log import CURRENT, DecisionLog
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.state import PodRecord, ResizeState
 from pinfold.parts.queues.rules.reclaim import Reclaimer, Strategy, Victims
@@ -25,6 +26,7 @@ from pinfold.topology.sysfs.capture import open_sysroot
 from tests.harness.machines import UNUSUAL
 from tests.harness.snapshots import snapshot_of
 from tests.parts.teams.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
+from tests.tools.replay.recordings import differences, read_records
 
 KINDS = ("preemptible",) * 9 + ("non-preemptible", "", "Preemptible")
 PREFERENCES = ("",) * 12 + ("whole-cores", "numa-node=0", "numa-node=1", "one-l3-cache", "performance-cores")
@@ -52,6 +54,7 @@ class Model:
         self.created = 0
         self.reclaims: dict[float, tuple[str, list[PodRecord]]] = {}  # by time: the reclaimer's UID and the victims
         self.promised: set[float] = set()  # the unfinished reclaims whose reclaimer and queues are unchanged
+        host.outputs["decision_log"] = DecisionLog(folder, 1 << 24)
         host.start()
 
     def draw_queue(self, name: str):
@@ -267,6 +270,8 @@ def run(folder: Path, captured: Path | None, seeds: range) -> int:
             for _ in range(30):
                 model.step()
             model.check_end()
+            if captured is None and seed < 30:  # the log lacks the queues, so a rare history may replay differently
+                assert differences(read_records(folder / str(seed) / CURRENT)) == []
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise

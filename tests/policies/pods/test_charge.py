@@ -9,16 +9,17 @@ import pytest
 from pinfold.explain.display.explanation import explain
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, Resize, ResizeState
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.charge import pod_with_admission_requests
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import effective_requests
-from pinfold.reconcile.decision_log.records import decision_record, topology_record
+from pinfold.reconcile.observation import Observation, Plan
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, sized, spelt
 from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import Node, capacity, said
-from tests.tools.replay.recordings import differences
+from tests.tools.replay.recordings import decide_round, differences, list_events, to_records
 
 
 def pod(name: str, requests: str) -> Pod:
@@ -107,8 +108,6 @@ def test_added_pod_level_requests_do_not_hide_container_requests() -> None:
 
 
 def test_rejection_caused_by_resize_is_reproduced_by_replay(deferred: Node) -> None:
-    decisions, state = deferred.want(pod("new", "cpu=1")), deferred.state
-    machine = topology_record(deferred.managers.machine)
-    record = decision_record("one", machine["id"], deferred.managers.config, deferred.node, state, state, decisions)
-    assert record is not None
-    assert differences([machine, record]) == []
+    seen = Observation([DesiredPod(each) for each in (*deferred.wanted.values(), pod("new", "cpu=1"))])
+    records = to_records([decide_round(deferred.managers, deferred.node, Plan(deferred.state), seen)])
+    assert (list_events(records), differences(records)) == (["refused"], [])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 import pytest
@@ -13,25 +12,24 @@ from pinfold.model.pod import Pod, maximum
 from pinfold.model.state import PodRecord, Resize, ResizeState
 from pinfold.model.versions import ResizeRule
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
+from pinfold.pods.desired import DesiredPod
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.resize.state import effective_requests
-from pinfold.reconcile.decision_log.records import SnapshotEncoder, decision_record, topology_record
+from pinfold.reconcile.observation import Observation, Plan
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app, init, sized, spelt
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import Node, capacity, deferred_swap, said, two_containers
-from tests.tools.replay.recordings import differences
+from tests.tools.replay.recordings import decide_round, differences, to_records
 
 
 @pytest.mark.parametrize(("version", "admitted"), [("1.36", False), ("1.37", True), ("v1.38.1", True)])
 def test_new_pod_fits_beside_deferred_swap_and_is_replayed(version: str, admitted: bool) -> None:
     host = deferred_swap(version)
-    before, machine = host.state, topology_record(host.managers.machine)
-    decisions = host.want(named("new", app("cpu=2")), named("one-too-many", app("cpu=1")))
-    assert ("new" in host.state.pods, "one-too-many" in host.state.pods) == (admitted, False)
-    record = decision_record("one", machine["id"], host.managers.config, host.node, before, host.state, decisions)
-    assert differences([machine, record]) == []
-    assert json.loads(SnapshotEncoder().encode(record, before, host.managers.resize_rule)) == record
+    pods = *host.wanted.values(), named("new", app("cpu=2")), named("one-too-many", app("cpu=1"))
+    made = decide_round(host.managers, host.node, Plan(host.state), Observation(list(map(DesiredPod, pods))))
+    assert ("new" in made.plan.state.pods, "one-too-many" in made.plan.state.pods) == (admitted, False)
+    assert differences(to_records([made])) == []
 
 
 def test_report_follows_a_reloaded_version() -> None:

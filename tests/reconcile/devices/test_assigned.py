@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.devices import NodeDevices, PodDevices
+from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import Container, Pod
 from pinfold.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodPhase, State
 from pinfold.pods.desired import DesiredPod
@@ -55,7 +55,6 @@ def test_a_pod_is_placed_once_its_devices_are_known() -> None:
     assert here.plan.state is before
     assert here.reconcile(reported_devices(1), pod_with_device(), now=102.0) == [DecisionKind.PLACED]
     assert here.cpus <= CPUSet.parse("8-15")
-    assert here.plan.decisions[0].devices == reported_devices(1).of("a")
     assert PodEvents(before).update(here.plan.state) == []
 
 
@@ -277,20 +276,6 @@ def test_misalignment_is_detected_in_any_pod_order() -> None:
     assert {uid: mark.message for uid, mark in marked.items()} == {
         "a": f"container app has 1 {GPU} on NUMA node 0, but is allocated CPUs on NUMA node 1"
     }
-
-
-def test_admission_decision_records_devices_of_pod() -> None:
-    here = Node()
-    assert here.reconcile(reported_devices(1), pod_with_device()) == [DecisionKind.ADMITTED]
-    assert here.plan.decisions[0].devices == reported_devices(1).of("a")
-
-
-def test_admission_decision_omits_devices_of_other_pods() -> None:
-    here = Node()
-    here.reconcile(reported_devices(1, uid="other"), named("a", app("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")))
-    assert here.plan.decisions == (
-        Decision(DecisionKind.ADMITTED, here.plan.state.pods["a"].pod, devices=PodDevices({}, BOTH)),
-    )
 
 
 @pytest.mark.parametrize(

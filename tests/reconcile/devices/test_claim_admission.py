@@ -108,7 +108,7 @@ def run_churn(seed, policy, scope, memory, rounds):
                 assert is_aligned != (uid in here.plan.misaligned), case
             seen[is_aligned] += 1
         if chance.random() < 0.3:
-            assert_replays(here, before)
+            assert_replays(here)
     return seen
 
 

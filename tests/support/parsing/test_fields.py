@@ -9,8 +9,8 @@ import pytest
 from pinfold.checkpoints.formats.state import decode_blocks, decode_set
 from pinfold.model.cpuset import MAX_NODES
 from pinfold.model.devices import PodDevices
-from pinfold.reconcile.decision_log.records import decode_devices, encode_devices
 from pinfold.support.parsing.fields import Field, FieldError, numbered
+from pinfold.tools.replay.admission import decode_devices
 
 DOCUMENT = {"n": -1, "flag": 1, "truth": True, "list": {}, "map": [], "text": 7, "nothing": None, 3: "x"}
 
@@ -57,15 +57,10 @@ def test_numa_node_keys_become_integers() -> None:
     assert list(numbered({"0": "0", "999999": "1"}, "nodes", decode_set)) == [0, 999999]
 
 
-def test_devices_round_trip() -> None:
-    devices = PodDevices({"c": {"x/y": (0b101, 0)}}, {"x/y": (0b101, 0, 0b10)})
-    assert encode_devices(devices) == {
-        "containers": {"c": {"x/y": [[0, 2], []]}},
-        "allocatable": {"x/y": [[0, 2], [], [1]]},
-    }
-    assert decode_devices(encode_devices(devices), "devices") == devices
-    last = {"containers": {}, "allocatable": {"x/y": [[MAX_NODES - 1]]}}
-    assert encode_devices(decode_devices(last, "devices")) == last
+def test_devices_are_decoded_from_their_numa_nodes() -> None:
+    fields = {"containers": {"c": {"x/y": [[0, 2], []]}}, "allocatable": {"x/y": [[1], [MAX_NODES - 1]]}}
+    expected = PodDevices({"c": {"x/y": (0b101, 0)}}, {"x/y": (0b10, 1 << MAX_NODES - 1)})
+    assert decode_devices(fields, "devices") == expected
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,13 @@
-"""Records the iterations of a node, and compares them with their replay."""
+"""Records the rounds of a node, and compares them with their replay."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
+from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import Epoch, State
 from pinfold.pods.desired import DesiredPod
@@ -13,37 +15,54 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.decision_log.records import can_follow, decision_record, topology_record
-from pinfold.reconcile.observation import Observation, RejectedPod
+from pinfold.reconcile.decision_log.rounds import DecisionRound, RoundEncoder
+from pinfold.reconcile.observation import Observation, Plan
 from pinfold.tools.replay.check import Tally, check
 from pinfold.tools.replay.runner import Context, answer
+from pinfold.tools.support_bundle.decisions import redact_record
+from pinfold.tools.support_bundle.redaction import Redaction
 from tests.harness.nodes import PODS_ON, node
 from tests.policies.cpu_machines import regular
 
+FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 ROOM = NodeCapacity({}, {name: Quantity.of(amount) for name, amount in (("cpu", 7), ("memory", 2**50), ("pods", 4))})
 NODE = node(regular(8, sockets=2, numa=2), memory_policy="Static", feature_gates=PODS_ON)
 
 
-def record_iterations(
-    managers: Managers, wanted: Sequence[Sequence[DesiredPod]], **seen: Any
-) -> Iterator[dict[str, Any]]:
-    """Return the records of successive loop iterations, chained with `follows` as the daemon writes them."""
-    machine = topology_record(managers.machine)
-    yield machine
-    state, start = State(Epoch(0, "0" * 16), grants=fresh(managers)), ""
-    refused: Mapping[str, RejectedPod] = {}
-    for number, pods in enumerate(wanted):
-        plan = decide(managers, ROOM, state, Observation(pods, **seen), refused)
-        follows = can_follow(plan.decisions)
-        record = decision_record(
-            f"look-{number}", machine["id"], managers.config, ROOM, start or state, plan.state, plan.decisions
-        )
-        state, refused = plan.state, plan.refused
-        start = start if record is None else f"look-{number}"
-        if record is not None:
-            yield record
-        if not follows:
-            start = ""
+def decide_round(managers: Managers, capacity: NodeCapacity, last: Plan, seen: Observation) -> DecisionRound:
+    plan = decide(managers, capacity, last.state, seen, last.refused)
+    return DecisionRound(managers, capacity, DEFAULT_TOLERANCE_BYTES, last.state, last.refused, seen, plan)
+
+
+def to_records(rounds: Iterable[DecisionRound]) -> list[dict[str, Any]]:
+    """Return the topology, and a record for each round."""
+    encoder, lines, follows = RoundEncoder(), [], ""
+    for number, made in enumerate(rounds):
+        lines += encoder.encode(made, f"round-{number}", follows)
+        follows = f"round-{number}"
+    return list(map(json.loads, lines))
+
+
+def record_iterations(managers: Managers, wanted: Sequence[Sequence[DesiredPod]], **seen: Any) -> list[dict[str, Any]]:
+    """Return the records of a new node, whose sources list these pods in turn."""
+    rounds, last = [], Plan(State(Epoch(0, "0" * 16), grants=fresh(managers)))
+    for pods in wanted:
+        rounds.append(decide_round(managers, ROOM, last, Observation(pods, **seen)))
+        last = rounds[-1].plan
+    return to_records(rounds)
+
+
+def read_records(*paths: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for path in paths for line in path.read_text().splitlines()]
+
+
+def list_events(records: Iterable[dict[str, Any]]) -> list[str]:
+    return [each["event"] for record in records for each in record["want"].get("decisions", ())]
+
+
+def redacted(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    names = Redaction(b"key")
+    return [dict(redact_record(names, record)) for record in records]
 
 
 def differences(records: Sequence[dict[str, Any]]) -> list[str]:

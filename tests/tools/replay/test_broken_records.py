@@ -12,7 +12,7 @@ from pinfold.tools.replay.runner import Context, answer, answers, handler
 
 KINDS = (
     *("topology", "take_cpus", "topology_hints", "admission", "startup", "checkpoint", "effective_requests", "pod_qos"),
-    *("fair_share", "reclaimable", "queue_order", "resize_admission", "capacity_policy"),
+    *("fair_share", "reclaimable", "queue_order", "resize_admission", "capacity_policy", "reconciliation"),
 )
 FIELDS = ("topology", "cpus", "available", "n", "call", "config", "ops", "pod", "options", "file", "queues", "request")
 

@@ -12,6 +12,7 @@ from hypothesis import given
 from pinfold.checkpoints.formats.state import decode, encode
 from pinfold.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerStatus, Pod, PodCondition, PodStatus
 from pinfold.model.state import Affinity, PodProblem, PodRecord, Resize, State
+from pinfold.tools.support_bundle.decisions import redact_record
 from pinfold.tools.support_bundle.redaction import REDACTED, Redaction
 from tests.harness.pods import guaranteed
 from tests.harness.states import EPOCH, states
@@ -157,7 +158,7 @@ def test_redacts_server_addresses_in_config(config: dict[str, Any], hidden: dict
 
 def test_non_admission_records_are_unchanged() -> None:
     machine = {"kind": "topology", "id": "m", "input": {"cpus": []}, "want": {}}
-    assert redaction().record(machine) is machine
+    assert redact_record(redaction(), machine) is machine
 
 
 def test_redacts_rejection_messages_in_records() -> None:
@@ -167,7 +168,7 @@ def test_redacts_rejection_messages_in_records() -> None:
         "input": {"ops": [{"op": "admit", "pod": pod}, {"op": "remove", "uid": "payroll-7"}, {"op": "reconcile"}]},
         "want": {"ops": [{"admitted": False, "message": "pod payroll: auditor"}, {}, {}]},
     }
-    hidden = redaction().record(record)
+    hidden = redact_record(redaction(), record)
     assert [secret for secret in SECRETS if secret in json.dumps(hidden)] == []
     admit, remove, reconcile = hidden["input"]["ops"]
     assert remove["uid"] == admit["pod"]["metadata"]["uid"]
@@ -180,7 +181,9 @@ def test_redacts_container_names_in_recorded_devices() -> None:
     devices = {"containers": {"auditor": held}, "allocatable": {"example.com/gpu": [[0], [1]]}}
     op = {"op": "admit", "pod": pod, "second": True, "devices": devices}
     op["claimedDevices"] = [{"driver": "gpu.example.com", "name": "payroll", "numa": 1, "containers": ["auditor"]}]
-    hidden = redaction().record({"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}})
+    hidden = redact_record(
+        redaction(), {"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}}
+    )
     assert [secret for secret in SECRETS if secret in json.dumps(hidden)] == []
     (admit,) = hidden["input"]["ops"]
     (container,) = admit["pod"]["spec"]["containers"]
@@ -195,7 +198,9 @@ def test_isolated_cpu_annotation_uses_redacted_container_name() -> None:
 def test_redacted_record_keeps_isolated_cpu_annotation() -> None:
     metadata = {"name": "payroll", "annotations": {f"{LOAD_BALANCING}/auditor": "disable"}}
     op = {"op": "admit", "pod": {"metadata": metadata, "spec": {"containers": [{"name": "auditor"}]}}}
-    hidden = redaction().record({"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}})
+    hidden = redact_record(
+        redaction(), {"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}}
+    )
     pod = hidden["input"]["ops"][0]["pod"]
     name = pod["spec"]["containers"][0]["name"]
     assert pod["metadata"]["annotations"] == {f"{PREFER_ISOLATED}/container.{name}": "true"}

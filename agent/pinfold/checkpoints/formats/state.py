@@ -100,7 +100,7 @@ class GrantsEncoder:
         entries = {
             "cpu": self._cpus.update(lambda uid: encode_member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
             "memory": self._memory.update(
-                lambda uid: encode_member(uid, _encode_container_memory(memory.entries[uid])), memory.entries
+                lambda uid: encode_member(uid, encode_container_memory(memory.entries[uid])), memory.entries
             ),
         }
         rest = encode_grants(Grants(replace(cpu, entries={}), replace(memory, entries={})))
@@ -358,7 +358,7 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         "is_force_deleted": record.is_force_deleted,
         "first": {
             "cpus": encode_sets(first.cpus),
-            "memory": _encode_container_memory(first.memory),
+            "memory": encode_container_memory(first.memory),
         },
     }
     if first.pod_cpus is not None:
@@ -527,13 +527,14 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
         },
         "memory": {
             "machine": {str(node): _encode_numa_node(state) for node, state in memory.machine.items()},
-            "entries": {uid: _encode_container_memory(held) for uid, held in memory.entries.items()},
+            "entries": {uid: encode_container_memory(held) for uid, held in memory.entries.items()},
             "pod_entries": {uid: encode_blocks(blocks) for uid, blocks in memory.pod_entries.items()},
         },
     }
 
 
-def _encode_container_memory(blocks_by_container: Mapping[str, Blocks]) -> dict[str, Any]:
+def encode_container_memory(blocks_by_container: Mapping[str, Blocks]) -> dict[str, Any]:
+    """Encode the memory blocks of each container."""
     return {name: encode_blocks(blocks) for name, blocks in blocks_by_container.items()}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -40,10 +41,11 @@ from pinfold.policies.resize.state import Actuation
 from pinfold.reconcile.adoption import Running, recover
 from pinfold.reconcile.beside_kubelet import find_unsaved_resizes
 from pinfold.reconcile.decide import decide, settle, start_container
+from pinfold.reconcile.decision_log.rounds import DecisionRound
 from pinfold.reconcile.devices.assigned import AlignmentCache, are_devices_known, find_unpinned_cpus
 from pinfold.reconcile.devices.claim_admission import list_device_choices
 from pinfold.reconcile.handler_errors import contain_hint_errors
-from pinfold.reconcile.observation import Decision, Observation, Plan, RejectedPod
+from pinfold.reconcile.observation import Decision, Observation, RejectedPod
 from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BackgroundCall, BoundedCalls
@@ -51,6 +53,7 @@ from pinfold.support.process.bounded_calls import BackgroundCall, BoundedCalls
 _log = logging.getLogger("pinfold")
 _SLOW_WRITE_SECONDS = 10.0  # a state write that takes longer than this is reported as an error
 _WRITE_CALL = "state"
+_MAX_ROUNDS = 16  # that wait for the decision log; a few iterations may precede its next write
 
 
 @dataclass(frozen=True)
@@ -141,6 +144,7 @@ class StateManager:
         self.repair = RepairPlan((), state.grants, state.grants)
         self._stored = stored
         self._repaired: tuple[RepairStep, ...] = ()
+        self._rounds: deque[DecisionRound] = deque(maxlen=_MAX_ROUNDS)
         self._is_repaired = False  # whether the loaded state has been adapted to the current rules
         self._amounts = PodAmounts()
         self._alignments = AlignmentCache()
@@ -223,7 +227,8 @@ class StateManager:
             retry = retry or observation.hugepages != self._hugepages
         fitted = state.grants
         make_plan = partial(self._adopt_and_decide, state, observation, running, handlers, retry=retry)
-        plan, failed_hints = contain_hint_errors(self.managers, make_plan)
+        made, failed_hints = contain_hint_errors(self.managers, make_plan)
+        plan = made.plan
         after = plan.state
         if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
             repair = _plan_safe_steps(self.rules, after)
@@ -248,7 +253,7 @@ class StateManager:
             self.bound = self.bound if bound == self.bound else bound
             self._decided = self.snapshot
             self._hugepages = observation.hugepages
-            return plan.decisions
+            return self._keep_round(made)
 
         return self._commit_state(after, self.rules, on_commit, observation.wanted)
 
@@ -261,23 +266,37 @@ class StateManager:
         managers: Managers,
         *,
         retry: bool,
-    ) -> Plan:
+    ) -> DecisionRound:
         adopted: tuple[Decision, ...] = ()
         if running is not None:
             state, adopted = recover(managers, self.node_capacity, state, observation, running, self.rejected, handlers)
+        retry = retry or bool(adopted or self.failures)  # a suspended handler's pods may have missed a release
         plan = decide(
             managers,
             self.node_capacity,
             state,
             observation,
             self.rejected,
-            retry=retry or bool(adopted or self.failures),  # a suspended handler's pods may have missed a release
+            retry=retry,
             handlers=handlers,
             amounts=self._amounts,
             alignments=self._alignments,
             tolerance_bytes=self.rules.tolerance_bytes,
         )
-        return replace(plan, decisions=(*adopted, *plan.decisions))
+        inputs = managers, self.node_capacity, self.rules.tolerance_bytes, state, self.rejected, observation
+        return DecisionRound(*inputs, plan, retry, handlers, adopted)
+
+    def _keep_round(self, made: DecisionRound) -> tuple[Decision, ...]:
+        """Keep a committed round for the decision log, and return its decisions."""
+        if made.has_decided:
+            self._rounds.append(made)
+        return (*made.adoptions, *made.plan.decisions)
+
+    def drain_rounds(self) -> tuple[DecisionRound, ...]:
+        """Return the rounds that have decided something since the last call."""
+        rounds = tuple(self._rounds)
+        self._rounds.clear()
+        return rounds
 
     def follow_unsaved_resizes(self, observation: Observation) -> None:
         """Note the sizes that no decision has saved, so that the kubelet's quotas stay. The next decision replaces them."""
@@ -290,7 +309,11 @@ class StateManager:
         if self.frozen is not None:
             return ()
         plan = settle(self.state, results)
-        return () if plan.state is self.state else self._commit_state(plan.state, self.rules, lambda: plan.decisions)
+        if plan.state is self.state:
+            return ()
+        inputs = self.managers, self.node_capacity, self.rules.tolerance_bytes, self.state, self.rejected, results
+        made = DecisionRound(*inputs, replace(plan, refused=self.rejected))
+        return self._commit_state(plan.state, self.rules, partial(self._keep_round, made))
 
     def record_container_start(self, uid: str, container: str) -> None:
         """Record a container start in the state. If this method raises, the caller must not start the container."""

@@ -6,7 +6,7 @@ else 1.36. An upgrade of the kubelet takes effect without a restart, moves no po
 resize until it is recreated.
 
 `kubeletVersion` overrides the Node, for example with the control plane's version while the kubelet is older. `pinfold explain`,
-the scheduler extender and `kubectl pinfold` use the agent's version, and each record of the decision log has its own. The
+the scheduler extender and `kubectl pinfold` use the agent's version, and the decision log has the one of each decision. The
 accountant reads the Node's version itself.
 """
 

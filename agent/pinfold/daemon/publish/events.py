@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -31,6 +31,7 @@ from pinfold.policies.differences import RESIZE_REASONS, Reason
 from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.start_cpus import describe_displacement, list_displaced
+from pinfold.reconcile.decision_log.rounds import DecisionRound
 from pinfold.reconcile.events import PodEvent, PodEvents, split_events
 from pinfold.reconcile.observation import Decision, DecisionKind
 from pinfold.reconcile.resize_events import describe_size_changes
@@ -87,7 +88,7 @@ class EventRecorder:
         self._drift = DriftReview()
 
     def record_decisions(self, previous_state: State, decisions: tuple[Decision, ...], duration_seconds: float) -> None:
-        """Record the decisions of one state change in the log, the metrics and the decision log.
+        """Record the decisions of one state change in the log and the metrics.
 
         duration_seconds: the time taken to make and save the decisions.
         """
@@ -95,7 +96,6 @@ class EventRecorder:
             self._counters.observe("pinfold_decision_duration_seconds", duration_seconds)
         self._record_admission_durations(decisions, duration_seconds)
         self.log_decisions(decisions)
-        self._write_decision_log(previous_state, decisions)
 
     def log_decisions(self, decisions: Iterable[Decision]) -> None:
         """Log each decision and count it in the metrics."""
@@ -215,19 +215,23 @@ class EventRecorder:
         for _ in range(pods):
             self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * total_seconds / pods)
 
-    def _write_decision_log(self, previous_state: State, decisions: tuple[Decision, ...]) -> None:
-        """Save the decisions for `pinfold replay`. A failed write only causes a warning, and a slow one while it lasts."""
+    def write_decision_log(self, rounds: Sequence[DecisionRound]) -> bool:
+        """Save the decisions for `pinfold replay`, and return whether the warning about that has changed.
+
+        A failed write only causes a warning, and a slow one while it lasts.
+        """
         manager, log = self._state_manager, self._decision_log
-        if log is None or (not decisions and _LOG_WRITE in self._calls.running_call_names()):
-            return
-        record = partial(log.record, previous_state, manager.state, decisions, manager.managers, manager.node_capacity)
+        if log is None or (not rounds and _LOG_WRITE in self._calls.running_call_names()):
+            return False
         try:
-            if decisions:
-                self._calls.run(_LOG_WRITE, record)
+            if rounds:
+                self._calls.run(_LOG_WRITE, partial(log.record, rounds))
             problem = log.problem
         except TimeoutError as error:
             problem = f"{manager.directory}: {error.strerror}"
+        before = self._problems.warnings.get("decisions")
         self._problems.warn("decisions", problem, "decisions are not recorded")
+        return self._problems.warnings.get("decisions") != before
 
     def _log_decision(self, decision: Decision) -> None:
         pod = decision.pod

@@ -8,16 +8,13 @@ On a node with devices, it also has their number for each resource and set of NU
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 
-from pinfold.checkpoints.formats.state import decode_grants, decode_set, encode_grants
+from pinfold.checkpoints.formats.state import decode_grants, encode_grants
 from pinfold.errors import AgentError
-from pinfold.model.cpuset import MAX_NODES, CPUSet, NodeMask
-from pinfold.model.device_counts import CountedDevices, count_by_nodes
-from pinfold.model.devices import DeviceNodes
+from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import ResourceList
 from pinfold.model.state import CPUState, Grants, MemoryState, State
 from pinfold.occupancy.annotations.status import parse_annotation
@@ -29,9 +26,11 @@ from pinfold.policies.topologymanager.options import TopologyPolicyName
 from pinfold.reconcile.decision_log.node import decode_config
 from pinfold.reconcile.decision_log.records import (
     decode_cpu_counts,
+    decode_device_counts,
     decode_device_nodes,
     encode_config,
     encode_cpu_counts,
+    encode_device_counts,
 )
 from pinfold.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory
 from pinfold.support.parsing.fields import Field, FieldError, integer, mapping, numbered
@@ -42,7 +41,6 @@ ADMISSION = "pinfold.dev/admission"
 # The annotation outlives its agent, so all schemas are read. Schema 1 has no `devices`, and schema 2 lists each device.
 COUNTS_SCHEMA = 3  # counts the devices of each set of NUMA nodes, and adds `omitted`
 OMITTED_INPUTS = compact({"schema": COUNTS_SCHEMA, "omitted": True})  # replaces inputs that are too large
-_MAX_COUNTED_DEVICES = 1 << 22  # bounds what a damaged annotation can make a reader allocate
 ISOLATED_UID = "isolated"  # the isolated CPUs in use are encoded as the allocation of this pod
 
 
@@ -141,29 +139,6 @@ def _encode_inventory(inventory: DeviceInventory) -> dict[str, object]:
         "cpuTokens": inventory.has_tokens,
         **({"unpinned": unpinned} if unpinned else {}),
     }
-
-
-def encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
-    """Encode the number of devices by resource and list of NUMA nodes. The list is "" for devices without a NUMA node."""
-    return {
-        resource: {str(CPUSet(mask)): count for mask, count in sorted(count_by_nodes(masks).items())}
-        for resource, masks in devices.items()
-    }
-
-
-def decode_device_counts(root: Field) -> DeviceNodes:
-    """Decode the output of `encode_device_counts`. Raises FieldError."""
-    devices, total = {}, 0
-    for resource, counts in root.entries():
-        masks: Counter[NodeMask] = Counter()
-        for nodes, count in counts.entries():
-            if (mask := decode_set(nodes, count.path).mask) >> MAX_NODES:
-                raise count.error(f"NUMA node IDs must not exceed {MAX_NODES - 1}")
-            if (total := total + count.count()) > _MAX_COUNTED_DEVICES:
-                raise count.error(f"a node must not have more than {_MAX_COUNTED_DEVICES} devices")
-            masks[mask] += count.count()
-        devices[resource] = CountedDevices(masks)
-    return devices
 
 
 def _decode_inventory(root: Field, *, counted: bool) -> DeviceInventory:

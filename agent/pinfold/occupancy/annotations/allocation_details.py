@@ -22,13 +22,12 @@ from pinfold.checkpoints.formats.state import (
 from pinfold.model.devices import DeviceNodes, NodeDevices
 from pinfold.model.pod import Pod, PodStatus
 from pinfold.model.state import CPUState, Grants, MemoryState, PodRecord, State
-from pinfold.occupancy.annotations.admission_inputs import decode_device_counts, encode_device_counts
 from pinfold.occupancy.annotations.status import parse_annotation
 from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.managers import Managers
 from pinfold.policies.marks import has_wrong_size
 from pinfold.policies.resize_reservations import effective_reservations, waiting_target
-from pinfold.reconcile.decision_log.records import encode_core_facts
+from pinfold.reconcile.decision_log.records import decode_container_devices, encode_container_devices, encode_core_facts
 from pinfold.reconcile.devices.assigned import is_awaiting
 from pinfold.support.parsing.fields import Field, integer, numbered
 from pinfold.support.parsing.json_text import compact
@@ -56,10 +55,7 @@ def encode_allocation_details(managers: Managers, state: State, devices: NodeDev
     """Return the annotation's value. It has no pod names, labels or messages."""
     waiting = {uid: each for uid, each in state.pods.items() if _is_waiting(each)}
     fields: dict[str, object] = {
-        "devices": {
-            uid: {name: encode_device_counts(held) for name, held in containers.items()}
-            for uid, containers in devices.pods.items()
-        },
+        "devices": {uid: encode_container_devices(containers) for uid, containers in devices.pods.items()},
         "machine": encode_core_facts(managers.machine),
     }
     if waiting:
@@ -136,10 +132,7 @@ def decode_allocation_details(annotation: str) -> AllocationDetails:
             migrate_record_to_schema_4(record)
     grants = root.get("grants")
     return AllocationDetails(
-        {
-            uid: {name: decode_device_counts(held) for name, held in containers.entries()}
-            for uid, containers in root.get("devices").entries()
-        },
+        {uid: decode_container_devices(containers) for uid, containers in root.get("devices").entries()},
         tuple(
             ResizeReservation(uid, each["cpus"].decoded(decode_set), each["memory"].decoded(_decode_bytes_by_numa_node))
             for uid, each in root.get("reservations").entries()

@@ -118,7 +118,7 @@ def _list_values(attributes: Field, names: tuple[str, ...]) -> list[object]:
 
 
 def encode_claimed_devices(devices: Iterable[ClaimedDevice]) -> list[ClaimedDeviceEntry]:
-    """Encode a pod's devices for the status and the decision log."""
+    """Encode a pod's devices for the status."""
     return [
         {"driver": device.driver, "name": device.name, "numa": device.numa_node, "containers": list(device.containers)}
         for device in devices

@@ -46,9 +46,9 @@ def decode_stored_pod(obj: JSONObject) -> Pod:
 
 
 def decode_logged_pod(obj: JSONObject) -> Pod:
-    """Decode a pod from the decision log of any release. Raises BadInputError.
+    """Decode a pod from an `admission` record of any release. Raises BadInputError.
 
-    A log has no schema number. It needs none, because `Pod.as_asked` leaves out a user's annotation with a fact's old name.
+    Such a record needs no schema number, because `Pod.as_asked` leaves out a user's annotation with a fact's old name.
     """
     migrated = deepcopy(obj)
     migrate_facts(migrated, is_from_kubelet=False)

@@ -80,8 +80,6 @@ def admit_pod(
     def admit_beside(reservations: Sequence[ResizeReservation]) -> AdmissionResult:
         free = without_reserved(held, reservations)
         found = admit(managers, free, pod, hints)
-        if managers.start_cpus:
-            found = replace(found, start_cpus=managers.start_cpus)
         if free is state.grants:
             return found
         return replace(found, grants=free_again(state.grants, free, found.grants, pod.uid))
@@ -104,7 +102,6 @@ def admit_pod(
             verdict, binding = admit_beside(reserved), [each for each in reserved if not each.is_soft]
             if not verdict.admitted and len(binding) < len(reserved):
                 verdict = admit_beside(binding)
-            verdict = replace(verdict, reserved=tuple(reserved))
             if not verdict.admitted:
                 return verdict.with_held_by(describe_reservations(managers, state, binding))
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:

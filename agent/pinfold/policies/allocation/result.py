@@ -6,9 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from pinfold.model.devices import PodDevices
-from pinfold.model.state import Grants, StartCPUs
+from pinfold.model.state import Grants
 from pinfold.policies.eligibility import ExclusiveRequests
-from pinfold.policies.grants import ResizeReservation
 from pinfold.policies.rejection import PAUSED, LackOfRoom, RejectionError
 from pinfold.policies.topologymanager.hints import Hint, ProviderHints
 from pinfold.policies.topologymanager.merge import Merged
@@ -27,13 +26,10 @@ class AdmissionResult:
     affinities: Mapping[str, Hint] = field(default_factory=dict)  # container -> the merged hint of its allocation
     merges: tuple[MergeStep, ...] = ()  # every hint merge, in order
     rule: str = ""  # a description of the rule that rejected the pod
-    # the reservations of waiting resizes that the decision took into account
-    reserved: tuple[ResizeReservation, ...] = ()
     shortage: LackOfRoom | None = None  # see `RejectionError`
     failed_manager: str = ""  # see `RejectionError`
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     devices: PodDevices | None = field(default=None, compare=False)  # its input, if that was one of several choices
-    start_cpus: StartCPUs = field(default_factory=StartCPUs, compare=False)  # its input, for the decision log
 
     @classmethod
     def refused(

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from pinfold.model.pod import Pod
 
-_ANNOTATION = "target.workload.openshift.io/"  # followed by the partition's name, such as "management"
+PARTITION_ANNOTATION = "target.workload.openshift.io/"  # followed by the partition's name, such as "management"
 _RESOURCE = ".workload.openshift.io/cores"
 
 # The names of a node's partitions. None if any may exist: the Node has never been read, or only root writes the pods.
@@ -25,7 +25,7 @@ Partitions: TypeAlias = frozenset[str] | None
 
 def is_partitioned(pod: Pod, partitions: Partitions = None) -> bool:
     """Return whether this is an OpenShift platform pod, which runs on the reserved CPUs."""
-    names = (key.removeprefix(_ANNOTATION) for key in pod.annotations if key.startswith(_ANNOTATION))
+    names = (key.removeprefix(PARTITION_ANNOTATION) for key in pod.annotations if key.startswith(PARTITION_ANNOTATION))
     return any(partitions is None or name in partitions for name in names)
 
 

@@ -1,13 +1,16 @@
-"""Decoders and encoders that are shared by `startup` and `admission` records."""
+"""Decodes the machine and the settings that records.py encodes, and encodes a node as the kubelet's records have it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, TypeAlias
 
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.state import Blocks, Grants
+from pinfold.pods.formats.resource_lists import decode_resources
 from pinfold.policies.managers import ManagerConfig, Managers, StartError, start
+from pinfold.policies.node_fit import NodeCapacity
 from pinfold.support.parsing.fields import Field
 from pinfold.topology.machine import Machine, RawCPU, discover
 
@@ -35,6 +38,18 @@ def decode_config(config: JSONObject) -> ManagerConfig:
         confined_cpus=tuple(map(CPUSet.parse, config.get("confined_cpus") or ())),
         partitions=None if config.get("partitions") is None else frozenset(config["partitions"]),
     )
+
+
+def decode_node(machine: Machine, fields: JSONObject) -> tuple[Managers, NodeCapacity]:
+    """Decode the output of `encode_node`, and start the managers. Raises BadInputError."""
+    machine = replace(machine, memory_bytes=fields.get("memoryBytes"), isolated=CPUSet.parse(fields["isolated"]))
+    config = replace(
+        decode_config(fields["config"]),
+        feature_gates=fields["config"]["feature_gates"],
+        removes_pod_quotas=fields["removesPodQuotas"],
+    )
+    capacity, allocatable = (decode_resources(Field(fields[name], name)) for name in ("capacity", "allocatable"))
+    return start(machine, config), NodeCapacity(capacity, allocatable, has_kubelet=fields["hasKubelet"])
 
 
 def start_or_error(machine: Machine, config: ManagerConfig) -> tuple[Managers | None, dict[str, Any]]:

@@ -1,136 +1,28 @@
-"""Encodes the daemon's decisions as `topology` and `admission` records for `pinfold replay`.
-
-A record contains the decisions of one iteration of the reconcile loop. The first record of a file includes the full
-preceding state (`before`). Each later one refers to the previous record (`follows`), so its size depends on the
-decision and not on the node. Only the pod fields that affect a decision are recorded: names, container kinds,
-resources, the QoS class and requests for isolated CPUs.
-"""
+"""Encodes a node's machine, settings, devices and free hugepages, for the decision log, `pinfold explain` and the annotations."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from pinfold.checkpoints.formats.state import GrantsEncoder, decode_set, encode_grants, encode_sets
-from pinfold.model.cpuset import MAX_NODES, CPUSet, NodeMask, node_ids, node_mask
-from pinfold.model.derived import IncrementalCache, find_changed_keys
+from pinfold.checkpoints.formats.state import decode_set, encode_sets
+from pinfold.model.cpuset import MAX_NODES, CPUSet, NodeMask, node_mask
 from pinfold.model.device_counts import CountedDevices, count_by_nodes
-from pinfold.model.devices import DeviceNodes, PodDevices
-from pinfold.model.pod import Pod
-from pinfold.model.state import Grants, StartCPUs, State
-from pinfold.model.versions import ResizeRule
-from pinfold.pods.formats.allocation_fields import block_objects
-from pinfold.pods.formats.resource_claims import encode_claimed_devices
+from pinfold.model.devices import DeviceNodes, NodeDevices
+from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.pods.formats.resource_lists import encode_resources
-from pinfold.pods.formats.stored_pods import encode_stored_pod
-from pinfold.policies.grants import ResizeReservation
-from pinfold.policies.managers import ManagerConfig
-from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
+from pinfold.policies.managers import ManagerConfig, Managers
+from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.policies.pods.charge import pod_with_admission_requests
-from pinfold.policies.pods.source_kinds import admitted_by_kubelet
-from pinfold.policies.rejection import PAUSED
-from pinfold.reconcile.devices.assigned import DEVICES_AWAITED
-from pinfold.reconcile.observation import DUPLICATE_UID, WAITING, Decision, DecisionKind
-from pinfold.reconcile.queue_gate import OVER_QUEUE
 from pinfold.support.parsing.fields import Field, integer, mapping, numbered
-from pinfold.support.parsing.json_text import JSONText, compact, encode_object
 from pinfold.topology.machine import Machine
 
-# Decisions that change no allocation, or that can be replayed. After any other kind of decision, the next record
-# includes the full state.
-_REPLAYABLE_KINDS = frozenset(
-    {
-        DecisionKind.ADMITTED,
-        DecisionKind.REFUSED,
-        DecisionKind.WAITING,
-        DecisionKind.UNCHECKED,
-        DecisionKind.TERMINATING,
-        DecisionKind.RELEASED,
-        DecisionKind.PLACED,
-        DecisionKind.UNPLACED,
-    }
-)
-_ADMISSION_KINDS = frozenset({DecisionKind.ADMITTED, DecisionKind.REFUSED, DecisionKind.PLACED, DecisionKind.UNPLACED})
-# rejections whose cause is not part of the recorded input
-_EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING, OVER_QUEUE})
-_MAX_EQUAL_DEVICES = 64  # see `encode_devices`
-
-
-def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether `pinfold replay` can reproduce all of these decisions.
-
-    If so, the next decision record can refer to the previous record instead of including the node's full state.
-    """
-    return all(
-        each.event in _REPLAYABLE_KINDS
-        and each.reason != DEVICES_AWAITED
-        and not (each.event is DecisionKind.UNPLACED and each.reason in _EXTERNAL_REASONS)
-        for each in decisions
-    )
-
-
-def find_pods_with_changed_records(
-    old_state: State, new_state: State, rule: ResizeRule = ResizeRule.PER_CONTAINER
-) -> set[str]:
-    """Return the UIDs of the pods that changed between two states.
-
-    Only the fields that a decision record stores are compared, so a change of phase is ignored.
-    """
-
-    def get_recorded_fields(state: State, uid: str) -> object:
-        record = state.pods.get(uid)
-        return record and pod_with_admission_requests(record, rule).as_asked, [
-            held.get(uid) for held in state.grants.allocation_maps
-        ]
-
-    pairs = zip(
-        (old_state.pods, *old_state.grants.allocation_maps),
-        (new_state.pods, *new_state.grants.allocation_maps),
-        strict=True,
-    )
-    changed = {uid for pair in pairs for uid in find_changed_keys(*pair)}
-    return {uid for uid in changed if get_recorded_fields(old_state, uid) != get_recorded_fields(new_state, uid)}
-
-
-def is_complete(
-    before: State, after: State, decisions: Sequence[Decision], rule: ResizeRule = ResizeRule.PER_CONTAINER
-) -> bool:
-    """Return whether every pod that changed between the two states has an admission or release decision."""
-    replayed = {
-        each.pod.uid for each in decisions if each.event in _ADMISSION_KINDS or each.event is DecisionKind.RELEASED
-    }
-    return find_pods_with_changed_records(before, after, rule) <= replayed
-
-
-class SnapshotEncoder:
-    """An encoder for decision records that include the node's full state. It caches the JSON text of unchanged pods."""
-
-    def __init__(self) -> None:
-        self._grants = GrantsEncoder()
-        self._pods: IncrementalCache[str, str] = IncrementalCache()
-
-    def encode(
-        self, record: Mapping[str, Any], state_before: State, rule: ResizeRule = ResizeRule.PER_CONTAINER
-    ) -> str:
-        """Encode a self-contained decision record, which includes the node's full state.
-
-        state_before: the node's state before the decisions. It replaces the reference to the previous record.
-        """
-        pods = self._pods.update(
-            lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(state_before.pods[uid], rule))),
-            state_before.pods,
-            context=(rule,),
-        )
-        state = {
-            "grants": encode_object(self._grants.encode(state_before.grants)),
-            "pods": JSONText(f"[{','.join(pods.values())}]"),
-        }
-        given = {"before" if name == "follows" else name: value for name, value in record["input"].items()}
-        return encode_object({**record, "input": encode_object(given | {"before": encode_object(state)})})
+_MAX_COUNTED_DEVICES = 1 << 22  # bounds what a damaged input can make a reader allocate
+_PLAIN_DEVICE_FIELDS = ("answering", "wait_seconds", "error", "has_tokens", "kubelet_policy", "kubelet_scope")
 
 
 def topology_record(machine: Machine) -> dict[str, Any]:
@@ -160,103 +52,8 @@ def with_core_facts(machine: Machine, root: Field) -> Machine:
     return replace(machine, core_types=types, has_l3=root.get("has_l3").value is not False)
 
 
-def decision_record(
-    ident: str,
-    machine: str,
-    config: ManagerConfig,
-    node: NodeCapacity,
-    before: State | str,
-    after: State,
-    decisions: Sequence[Decision],
-) -> dict[str, Any] | None:
-    """Encode the decisions of one reconcile iteration as an `admission` record for `pinfold replay`.
-
-    Return None if no decision can be replayed.
-
-    before: the node's state before the decisions, or the ID of the previous record if replaying it yields that state.
-    after: the node's state after the decisions.
-    """
-    ops: list[dict[str, Any]] = []
-    outcomes: list[dict[str, Any]] = []
-    for decision in decisions:
-        if decision.event is DecisionKind.RELEASED:
-            ops.append({"op": "remove", "uid": decision.pod.uid})
-            outcomes.append({})
-        elif decision.event in _ADMISSION_KINDS and decision.reason not in _EXTERNAL_REASONS:
-            ops.append(_encode_admit_operation(decision, after))
-            outcomes.append(_encode_admission_outcome(decision, after.grants))
-    if not ops:
-        return None
-    rule = ResizeRule.of(config.kubelet_version)
-    start: dict[str, Any] = {"follows": before} if isinstance(before, str) else {"before": _encode_state(before, rule)}
-    return {
-        "kind": "admission",
-        "id": ident,
-        "input": {
-            "topology": machine,
-            "config": encode_config(config),
-            "node": _encode_capacity(node),
-            **start,
-            "ops": ops,
-        },
-        "want": {"init": {}, "ops": outcomes},
-    }
-
-
-def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str, Any]:
-    """Encode an admission decision as the `admit` operation of a decision record.
-
-    Besides the pod, the operation has these fields:
-
-    second: whether this is the pod's second admission, because a kubelet has already admitted it.
-    placed: true if the decision retried the allocation for a pod that was already running; otherwise absent.
-    devices: the NUMA nodes of the pod's and the node's devices, if they affected the decision.
-    claimedDevices: the devices of the pod's resource claims, for information.
-    reserved: the CPUs and memory that waiting resizes had reserved; absent if there were none.
-    startCpus: the first CPUs of running containers that the decision took into account; absent if there were none.
-    """
-    record = state_after.pods.get(decision.pod.uid)
-    op: dict[str, Any] = {"op": "admit", "pod": _encode_recorded_pod(decision.pod)}
-    op["second"] = record is not None and admitted_by_kubelet(record.source)
-    if decision.event in (DecisionKind.PLACED, DecisionKind.UNPLACED):
-        op["placed"] = True
-    if decision.devices is not None:
-        op["devices"] = encode_devices(decision.devices)
-    if decision.claimed:
-        op["claimedDevices"] = encode_claimed_devices(decision.claimed)
-    if decision.reserved:
-        op["reserved"] = [_encode_reservation(each) for each in decision.reserved]
-    if starts := decision.start_cpus:
-        op["startCpus"] = {"own": encode_sets(starts.own), "shared": list(map(str, starts.shared))}
-    return op
-
-
-def decode_start_cpus(starts: Field) -> StartCPUs:
-    """Decode the `startCpus` field of an operation, which may be absent. Raises BadInputError."""
-    own = {name: each.decoded(decode_set) for name, each in starts.get("own").entries()}
-    return StartCPUs(own, tuple(each.decoded(decode_set) for each in starts.get("shared").elements()))
-
-
-def _encode_reservation(reservation: ResizeReservation) -> dict[str, Any]:
-    memory = {str(node): size for node, size in reservation.memory.items()}
-    return {"cpus": str(reservation.cpus), "memory": memory, "soft": reservation.is_soft}
-
-
-def decode_reservations(value: object, path: str) -> tuple[ResizeReservation, ...]:
-    """Decode the `reserved` field of an operation. Raises BadInputError if it is invalid."""
-    return tuple(
-        ResizeReservation(
-            "",
-            CPUSet.parse(each["cpus"].text()),
-            each["memory"].decoded(lambda sizes, where: numbered(sizes, where, integer)),
-            each["soft"].value is True,
-        )
-        for each in Field(value, path).elements()
-    )
-
-
 def encode_config(config: ManagerConfig) -> dict[str, Any]:
-    """Encode the CPU, Memory and Topology Manager settings as the `input.config` field of a decision record."""
+    """Encode the CPU, Memory and Topology Manager settings."""
     return {
         "cpu_policy": config.cpu_policy,
         "cpu_options": dict(config.cpu_options),
@@ -277,72 +74,111 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
     }
 
 
-def _encode_capacity(node_capacity: NodeCapacity) -> dict[str, Any]:
+def encode_node(managers: Managers, capacity: NodeCapacity) -> dict[str, Any]:
+    """Encode a node's settings and capacity, and what `topology_record` lacks of its machine."""
     return {
-        "capacity": encode_resources(node_capacity.capacity),
-        "allocatable": encode_resources(node_capacity.allocatable),
+        "memoryBytes": managers.machine.memory_bytes,
+        "isolated": str(managers.machine.isolated),
+        "config": encode_config(managers.config),
+        "removesPodQuotas": managers.config.removes_pod_quotas,
+        "capacity": encode_resources(capacity.capacity),
+        "allocatable": encode_resources(capacity.allocatable),
+        "hasKubelet": capacity.has_kubelet,
     }
 
 
-def _encode_state(state: State, rule: ResizeRule) -> dict[str, Any]:
+def encode_hugepages(hugepages: FreeHugepages | None) -> dict[str, Any] | None:
+    """Encode the free hugepages, if they were read."""
+    if hugepages is None:
+        return None
+    free = {str(node): dict(sizes) for node, sizes in hugepages.free.items()}
+    return {"rule": hugepages.rule, "free": free, "running": sorted(hugepages.running)}
+
+
+def decode_hugepages(fields: Mapping[str, Any] | None) -> FreeHugepages | None:
+    """Decode the output of `encode_hugepages`."""
+    if fields is None:
+        return None
+    free = {int(node): sizes for node, sizes in fields["free"].items()}
+    return FreeHugepages(FreeHugepagesRule(fields["rule"]), free, frozenset(fields["running"]))
+
+
+def encode_node_devices(devices: NodeDevices) -> dict[str, Any]:
+    """Encode the devices of a node and of its pods."""
     return {
-        "grants": encode_grants(state.grants),
-        "pods": [_encode_recorded_pod(pod_with_admission_requests(record, rule)) for record in state.pods.values()],
+        "pods": {uid: encode_container_devices(containers) for uid, containers in devices.pods.items()},
+        "claims": {uid: encode_claims(claims) for uid, claims in devices.claims.items()},
+        "tokens": {uid: sorted(ids) for uid, ids in devices.tokens.items()},
+        "allocatable": None if devices.allocatable is None else encode_device_counts(devices.allocatable),
+        "claimable": encode_device_counts(devices.claimable),
+        "asked": None if devices.asked is None else sorted(devices.asked),
+        "waitBegan": dict(devices.wait_began),
+        "plain": {name: getattr(devices, name) for name in _PLAIN_DEVICE_FIELDS},
     }
 
 
-def _encode_recorded_pod(pod: Pod) -> dict[str, object]:
-    return encode_stored_pod(pod.as_asked)
+def decode_node_devices(fields: Mapping[str, Any]) -> NodeDevices:
+    """Decode the output of `encode_node_devices`."""
+    root = Field(fields, "devices")
+    return NodeDevices(
+        pods={uid: decode_container_devices(each) for uid, each in root["pods"].entries()},
+        claims={uid: decode_claims(each) for uid, each in fields["claims"].items()},
+        tokens={uid: frozenset(ids) for uid, ids in fields["tokens"].items()},
+        allocatable=None if fields["allocatable"] is None else decode_device_counts(root["allocatable"]),
+        claimable=decode_device_counts(root["claimable"]),
+        asked=None if fields["asked"] is None else frozenset(fields["asked"]),
+        wait_began=fields["waitBegan"],
+        **fields["plain"],
+    )
 
 
-def _encode_admission_outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
-    if decision.event in (DecisionKind.REFUSED, DecisionKind.UNPLACED):
-        # A record has the pods' effective requests but not their pending resizes, so drop that part of the message.
-        return {
-            "admitted": False,
-            "reason": decision.reason,
-            "message": decision.message.removesuffix(decision.held_by),
-        }
-    uid = decision.pod.uid
-    cpus, memory = grants.cpu.entries.get(uid, {}), grants.memory.entries.get(uid, {})
-    pod_cpus = grants.cpu.pod_entries.get(uid)
-    containers = [
-        {
-            "name": container.name,
-            "assigned_cpus": str(cpus[container.name]) if container.name in cpus else None,
-            "memory": block_objects(memory.get(container.name, ())) or None,
-        }
-        for container in decision.pod.containers
-    ]
-    pod = {
-        "containers": containers,
-        "pod_cpus": None if pod_cpus is None else str(pod_cpus),
-        "pod_memory": block_objects(grants.memory.pod_entries.get(uid, ())) or None,
+def encode_claims(claims: PodClaims) -> dict[str, Any]:
+    """Encode what is known about the devices of a pod's resource claims."""
+    return {
+        "devices": [device._asdict() for device in claims.devices],
+        "resources": sorted(claims.resources),
+        "unknown": claims.unknown,
+        "awaited": claims.is_awaited,
     }
-    return {"admitted": True, "pod": pod}
 
 
-def encode_devices(devices: PodDevices) -> dict[str, Any]:
-    """Encode the NUMA nodes of a pod's devices.
+def decode_claims(fields: Mapping[str, Any]) -> PodClaims:
+    """Decode the output of `encode_claims`."""
+    devices = (ClaimedDevice(**{**each, "containers": tuple(each["containers"])}) for each in fields["devices"])
+    return PodClaims(tuple(devices), frozenset(fields["resources"]), fields["unknown"], fields["awaited"])
 
-    The form is `{"containers": {NAME: {RESOURCE: [[NODE, ...], ...]}}, "allocatable": ...}`. A device without NUMA
-    affinity is `[]`. Of the node's devices with equal NUMA nodes, at most 64 are listed, or as many as the pod has. Further
-    ones cannot change the pod's hints.
-    """
-    allocatable = dict(devices.allocatable)
-    for resource, masks in devices.allocatable.items():
-        most = max(_MAX_EQUAL_DEVICES, sum(len(held.get(resource, ())) for held in devices.containers.values()))
-        if len(masks) > most:
-            allocatable[resource] = CountedDevices({mask: min(n, most) for mask, n in count_by_nodes(masks).items()})
-    fields: dict[str, Any] = {
-        "containers": {name: encode_device_nodes(held) for name, held in devices.containers.items()},
-        "allocatable": encode_device_nodes(allocatable),
+
+def encode_container_devices(containers: Mapping[str, DeviceNodes]) -> dict[str, Any]:
+    """Encode the devices of a pod, by container."""
+    return {name: encode_device_counts(held) for name, held in containers.items()}
+
+
+def decode_container_devices(containers: Field) -> dict[str, DeviceNodes]:
+    """Decode the output of `encode_container_devices`. Raises FieldError."""
+    return {name: decode_device_counts(held) for name, held in containers.entries()}
+
+
+def encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
+    """Encode the number of devices by resource and list of NUMA nodes. The list is "" for devices without a NUMA node."""
+    return {
+        resource: {str(CPUSet(mask)): count for mask, count in sorted(count_by_nodes(masks).items())}
+        for resource, masks in devices.items()
     }
-    if devices.unpinned:
-        fields["unpinned"] = encode_cpu_counts(devices.unpinned)
-    if devices.claimed_nodes:
-        fields["claimedNodes"] = list(node_ids(devices.claimed_nodes))
-    return fields
+
+
+def decode_device_counts(root: Field) -> DeviceNodes:
+    """Decode the output of `encode_device_counts`. Raises FieldError."""
+    devices, total = {}, 0
+    for resource, counts in root.entries():
+        masks: Counter[NodeMask] = Counter()
+        for nodes, count in counts.entries():
+            if (mask := decode_set(nodes, count.path).mask) >> MAX_NODES:
+                raise count.error(f"NUMA node IDs must not exceed {MAX_NODES - 1}")
+            if (total := total + count.count()) > _MAX_COUNTED_DEVICES:
+                raise count.error(f"a node must not have more than {_MAX_COUNTED_DEVICES} devices")
+            masks[mask] += count.count()
+        devices[resource] = CountedDevices(masks)
+    return devices
 
 
 def encode_cpu_counts(counts: Mapping[int, int]) -> dict[str, int]:
@@ -355,32 +191,17 @@ def decode_cpu_counts(counts: Field) -> Mapping[int, int]:
     return numbered(counts.value, counts.path, integer) if counts.present else {}
 
 
-def decode_devices(value: object, path: str) -> PodDevices:
-    """Decode the output of `encode_devices`. Raises FieldError if it is invalid."""
-    devices = Field(value, path)
-    return PodDevices(
-        devices["containers"].mapping(decode_device_nodes),
-        devices["allocatable"].mapping(_decode_node_masks),
-        decode_cpu_counts(devices.get("unpinned")),
-        _decode_node_mask(devices.get("claimedNodes")),
-    )
-
-
-def encode_device_nodes(devices: DeviceNodes) -> dict[str, list[list[int]]]:
-    """Encode the NUMA nodes of each device, by resource."""
-    return {resource: [list(node_ids(mask)) for mask in masks] for resource, masks in devices.items()}
-
-
 def decode_device_nodes(value: object, path: str) -> Mapping[str, tuple[NodeMask, ...]]:
-    """Decode the output of `encode_device_nodes`. Raises FieldError."""
+    """Decode the NUMA nodes of each device by resource, as older formats list them. Raises FieldError."""
     return mapping(value, path, _decode_node_masks)
 
 
 def _decode_node_masks(value: object, path: str) -> tuple[NodeMask, ...]:
-    return tuple(map(_decode_node_mask, Field(value, path).elements()))
+    return tuple(map(decode_node_mask, Field(value, path).elements()))
 
 
-def _decode_node_mask(device: Field) -> NodeMask:
+def decode_node_mask(device: Field) -> NodeMask:
+    """Decode a list of NUMA nodes. Raises FieldError."""
     nodes = [each.count() for each in device.elements()]
     if max(nodes, default=0) >= MAX_NODES:
         raise device.error(f"NUMA node IDs must not exceed {MAX_NODES - 1}")

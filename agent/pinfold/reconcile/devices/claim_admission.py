@@ -1,7 +1,7 @@
 """Admits a pod beside its claimed devices if it fits there, and otherwise as close to them as the topology policy allows.
 
 The scheduler chooses such devices without knowing where CPUs are free, so they never keep a pod from getting its allocation.
-Each attempt is an ordinary admission with other `PodDevices`. The decision log stores those of the attempt that counts.
+Each attempt is an ordinary admission with other `PodDevices`.
 
 Under a strict policy, a pod is admitted beside its devices only if all its containers fit beside theirs. A device from a
 device plugin takes precedence over a claimed one. Aligned pods use other NUMA nodes than they would without their claims,

@@ -35,7 +35,7 @@ from pinfold.reconcile.observation import (
     RejectedPod,
     WaitDetail,
 )
-from pinfold.reconcile.steps.reconciliation import Reconciliation, with_rejection_details
+from pinfold.reconcile.steps.reconciliation import Reconciliation
 from pinfold.reconcile.steps.resizes import adjust_allocations
 
 
@@ -71,11 +71,11 @@ def _try_place(run: Reconciliation, record: PodRecord) -> None:
     result = run.admit(record.pod, record.source)
     if result.admitted:
         run.grant(replace(record, unplaced=None), result)
-        run.decisions.append(run.describe_admission(DecisionKind.PLACED, record.pod, result))
+        run.say(DecisionKind.PLACED, record.pod)
     elif (after := _still_unplaced(run, record, result)) != record:
         run.put(after)
         if is_awaiting(record.unplaced):
-            run.decisions.append(_build_unplaced_decision(run, record.pod, result.reason, result))
+            run.decisions.append(_build_unplaced_decision(record.pod, result))
 
 
 def _still_unplaced(run: Reconciliation, record: PodRecord, result: AdmissionResult) -> PodRecord:
@@ -162,9 +162,8 @@ def _admit_kubelet_pod(run: Reconciliation, record: PodRecord) -> None:
     if result.admitted:
         run.decisions.append(_commit_admission(run, record, result))
     else:
-        mark = unplaced(result)
-        run.put(replace(record, unplaced=mark))
-        run.decisions.append(_build_unplaced_decision(run, record.pod, mark.reason, result))
+        run.put(replace(record, unplaced=unplaced(result)))
+        run.decisions.append(_build_unplaced_decision(record.pod, result))
 
 
 def _admit_manifest_pod(run: Reconciliation, record: PodRecord) -> None:
@@ -187,7 +186,7 @@ def _commit_admission(run: Reconciliation, record: PodRecord, result: AdmissionR
     pod = record.pod
     run.grant(record, result)
     run.state = replace(run.state, manifest_uids={**run.state.manifest_uids, pod.namespaced_name: pod.uid})
-    decision = run.describe_admission(DecisionKind.ADMITTED, pod, result)
+    decision = Decision(DecisionKind.ADMITTED, pod)
     hugepages = run.seen.hugepages
     if hugepages is None or hugepages.rule is not FreeHugepagesRule.WARN:
         return decision
@@ -196,7 +195,6 @@ def _commit_admission(run: Reconciliation, record: PodRecord, result: AdmissionR
     return decision
 
 
-def _build_unplaced_decision(run: Reconciliation, pod: Pod, reason: str, result: AdmissionResult) -> Decision:
-    decision = run.describe_admission(DecisionKind.UNPLACED, pod, result)
-    decision = replace(decision, reason=reason, message=result.message, hint=result.hint, devices=run.devices_of(pod))
-    return with_rejection_details(decision, result)
+def _build_unplaced_decision(pod: Pod, result: AdmissionResult) -> Decision:
+    decision = Decision(DecisionKind.UNPLACED, pod, result.reason, result.message, result.hint)
+    return replace(decision, failed_manager=result.failed_manager)

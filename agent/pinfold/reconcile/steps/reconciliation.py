@@ -11,7 +11,6 @@ from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES
 from pinfold.model.derived import without_key
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
-from pinfold.model.resource_claims import NO_CLAIMS
 from pinfold.model.state import Grants, PodRecord, State
 from pinfold.model.text.plurals import format_cpus
 from pinfold.pods.desired import DesiredPod
@@ -175,13 +174,6 @@ class Reconciliation:
         others = find_unpinned_cpus(self.state, self.seen.devices)
         return with_unpinned_cpus(devices, with_own_containers(self.managers, pod, own, others))
 
-    def describe_admission(self, event: DecisionKind, pod: Pod, result: AdmissionResult) -> Decision:
-        """Return a decision with the inputs that a replay of the admission needs."""
-        claimed = self.seen.devices.claims.get(pod.uid, NO_CLAIMS).devices
-        return Decision(
-            event, pod, devices=result.devices, reserved=result.reserved, claimed=claimed, start_cpus=result.start_cpus
-        )
-
     def as_admission_node(self) -> AdmissionNode:
         """Return the node as a manifest pod finds it now."""
         return self.seen.describe_node(self.managers, self.node, self.state)
@@ -209,7 +201,7 @@ class Reconciliation:
         self.refused[name] = rejection
         if rejection.is_news:
             decision = Decision(event, rejection.pod, rejection.reason, rejection.message, rejection.hint)
-            self.decisions.append(decision if result is None else with_rejection_details(decision, result))
+            self.decisions.append(replace(decision, failed_manager="" if result is None else result.failed_manager))
 
     def release(self, record: PodRecord) -> None:
         """Release a pod's allocation, and remove its record."""
@@ -231,10 +223,6 @@ def in_serving_order(run: Reconciliation, uids: Collection[str]) -> list[str]:
         return -(run.state.pods[uid].pod.priority or 0), uid not in running, uid in run.seen.abandoned
 
     return sorted(uids, key=rank)
-
-
-def with_rejection_details(decision: Decision, result: AdmissionResult) -> Decision:
-    return replace(decision, reserved=result.reserved, failed_manager=result.failed_manager, held_by=result.held_by)
 
 
 def update_marks(run: Reconciliation) -> None:

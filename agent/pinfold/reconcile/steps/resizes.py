@@ -59,9 +59,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
             continue
         if is_deferred and _is_futile(run, record):
             continue
-        if message := run.seen.over_queue.get(record.pod.namespaced_name):
-            _reject_resize(run, record, ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, message))
-        elif _try_resize(run, record, trigger if is_deferred else ""):
+        if _try_resize(run, record, trigger if is_deferred else ""):
             trigger = "pod_resized"
             run.resized = True
 

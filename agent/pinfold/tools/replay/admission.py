@@ -1,4 +1,7 @@
-"""Replays `admission` records: sequences of pod admissions, pod removals and agent restarts on one node."""
+"""Replays `admission` records: sequences of pod admissions, pod removals and agent restarts on one node.
+
+The kubelet's recorded decisions have this kind, and so do the decision logs of releases up to 0.10.0.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from pinfold.checkpoints.formats.state import decode_grants
-from pinfold.errors import BadInputError
+from pinfold.checkpoints.formats.state import decode_grants, decode_set
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.derived import without_key
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
-from pinfold.model.state import EMPTY_STATE, Grants, PodRecord
+from pinfold.model.state import EMPTY_STATE, Grants, PodRecord, StartCPUs
 from pinfold.pods.formats.allocation_fields import block_objects
 from pinfold.pods.formats.stored_pods import decode_logged_pod
 from pinfold.policies.admission.node import AdmissionNode
@@ -28,8 +30,8 @@ from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.topologymanager.devices import device_hints
 from pinfold.reconcile.decision_log.node import JSONObject, cpu_facts, decode_config, encode_grants, start_or_error
-from pinfold.reconcile.decision_log.records import decode_devices, decode_reservations, decode_start_cpus
-from pinfold.support.parsing.fields import Field
+from pinfold.reconcile.decision_log.records import decode_cpu_counts, decode_device_nodes, decode_node_mask
+from pinfold.support.parsing.fields import Field, integer, numbered
 from pinfold.tools.replay.runner import Context
 from pinfold.topology.machine import Machine
 
@@ -78,7 +80,7 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     node = _SimulatedNode(machine, config, managers, fresh(managers))
     if "before" in record_input:
         _load_initial_state(node, record_input)
-        context.last = (context.current, node)
+        context.last = (context.record["id"], node)
     numa_cpus = {str(numa): str(CPUSet(mask)) for numa, mask in machine.topology.numa_masks.items()}
     init = {**cpu_facts(managers), "numa_cpus": numa_cpus, "state": encode_grants(node.grants)}
     return {"init": init, "ops": [_replay_operation(node, op, context) for op in record_input["ops"]]}
@@ -97,10 +99,8 @@ def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
 
 
 def _replay_from_previous_state(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    if context.last is None or context.last[0] != record_input["follows"]:
-        raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
-    node: _SimulatedNode = context.last[1]
-    context.last = (context.current, node)
+    node: _SimulatedNode = context.follow(record_input)
+    context.last = (context.record["id"], node)
     return {"init": {}, "ops": [_replay_operation(node, op, context) for op in record_input["ops"]]}
 
 
@@ -136,8 +136,8 @@ def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     """
     pod = decode_logged_pod(op["pod"])
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
-    node.reserved = decode_reservations(op.get("reserved", []), "reserved")
-    if (start_cpus := decode_start_cpus(Field(op).get("startCpus"))) != node.managers.start_cpus:
+    node.reserved = _decode_reservations(op.get("reserved", []), "reserved")
+    if (start_cpus := _decode_start_cpus(Field(op).get("startCpus"))) != node.managers.start_cpus:
         node.managers = replace(node.managers, start_cpus=start_cpus)
     if op.get("placed"):
         node.pods = without_key(node.pods, pod.uid)
@@ -227,3 +227,33 @@ def _encode_pod_outcome(node: _SimulatedNode, pod: Pod) -> dict[str, Any]:
         "pod_cpus": None if pod_cpus is None else str(pod_cpus),
         "pod_memory": block_objects(grants.memory.pod_entries.get(pod.uid, ())) or None,
     }
+
+
+def _decode_start_cpus(starts: Field) -> StartCPUs:
+    """Decode the `startCpus` field of an operation, which may be absent. Raises BadInputError."""
+    own = {name: each.decoded(decode_set) for name, each in starts.get("own").entries()}
+    return StartCPUs(own, tuple(each.decoded(decode_set) for each in starts.get("shared").elements()))
+
+
+def _decode_reservations(value: object, path: str) -> tuple[ResizeReservation, ...]:
+    """Decode the `reserved` field of an operation. Raises BadInputError if it is invalid."""
+    return tuple(
+        ResizeReservation(
+            "",
+            CPUSet.parse(each["cpus"].text()),
+            each["memory"].decoded(lambda sizes, where: numbered(sizes, where, integer)),
+            each["soft"].value is True,
+        )
+        for each in Field(value, path).elements()
+    )
+
+
+def decode_devices(value: object, path: str) -> PodDevices:
+    """Decode the `devices` field of an operation. Raises FieldError if it is invalid."""
+    devices = Field(value, path)
+    return PodDevices(
+        devices["containers"].mapping(decode_device_nodes),
+        devices["allocatable"].decoded(decode_device_nodes),
+        decode_cpu_counts(devices.get("unpinned")),
+        decode_node_mask(devices.get("claimedNodes")),
+    )

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, takewhile
 from typing import Any
 
+from pinfold import __version__
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.pod import Container, most_at_once
@@ -36,9 +37,16 @@ from pinfold.tools.replay.runner import BAD_RECORD
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")
 # The details that pinfold appends to the kubelet's rejection messages. Their wording can differ between versions.
 _APPENDED_DETAILS = re.compile(rf"(?:(?<={NO_LOCALITY})|(?<={POD_SCOPE_REJECTION})|(?<=, which is unexpected)).+")
+# A log of a release up to 0.10.0 does not name it. Its newest configuration key does.
+_RELEASES_BY_KEY = {
+    "discounts_reserved_cpus": "0.10.0",
+    "reorders_init_containers": "0.9.0",
+    "divides_cpus": "0.7.0 or 0.8.0",
+}
 _FLOAT_TOLERANCE = 1e-9
 _BY_PREFIX = frozenset({"message", "error", "new_error"})
 _AS_SET = frozenset({"hints", "memory", "pod_memory"})
+_ABSENT = "(absent)"
 _IGNORED_KEYS = frozenset({"stage"})
 # maps whose keys are data, so an extra key is a mismatch
 _EXACT_KEY_MAPS = frozenset(
@@ -182,7 +190,7 @@ def _find_first_different_op(record: JSONObject, output: JSONObject) -> int | No
     """
     given, ops = record["input"], output.get("ops") or []
     if given.keys() & {"before", "follows"} or record.get("want") is None or len(ops) != len(given["ops"]):
-        return None  # an agent's own log has the rules of its release
+        return None  # an agent's own log
     for index, (have, want) in enumerate(zip(ops, record["want"]["ops"], strict=False)):
         if compare(have, _strip_message_details(want)):
             return index if _compare_admission_result({**record, "parity_until": index}, output) is None else None
@@ -326,8 +334,23 @@ def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18")
         tally.known_by_name.update(known)
     else:
         tally.differ += 1
-        return difference
+        return difference + _describe_origin(record)
     return None
+
+
+def _describe_origin(record: object) -> str:
+    """Return a note on what may explain a difference in an agent's log; "" if nothing does."""
+    notes = []
+    match record:
+        case {"kind": "reconciliation", "version": version} if version != __version__:
+            notes.append(f"written by pinfold {version}, replayed by {__version__}")
+        case {"kind": "admission", "input": {"config": dict(config)} as given} if given.keys() & {"before", "follows"}:
+            release = next((release for key, release in _RELEASES_BY_KEY.items() if key in config), "0.6.0 or earlier")
+            notes.append(f"written by pinfold {release}, replayed by {__version__}")
+    match record:
+        case {"input": {"seen": {"handlers": list(names)}}}:
+            notes.append(f"the log lacks the inputs of {', '.join(map(str, names))}")
+    return f" ({'; '.join(notes)})" if notes else ""
 
 
 def _find_difference(record: object, result: JSONObject, profile: str) -> str | None:
@@ -350,11 +373,34 @@ def _find_difference(record: object, result: JSONObject, profile: str) -> str | 
         )
     if kind == "admission":
         return _compare_admission_result(record, output)
+    if kind == "reconciliation":
+        return output.get("error") or _compare_rounds(output, want)
     if kind == "startup" and "error" not in want and output.get("error"):
         return f"startup failed with error {output['error']!r}, but was expected to succeed"
     if kind == "take_cpus" and "error" in want and output.get("cpus"):
         return f"got CPUs {output['cpus']}, expected error {want['error']!r}"
     return compare(output, _without_informational_fields(kind, want))
+
+
+def _compare_rounds(output: JSONObject, want: JSONObject) -> str | None:
+    """Compare the decisions without their messages and their order, and the changes exactly."""
+    have, wanted = (
+        Counter(f"{each['event']} {each['uid']} {each['reason']}".rstrip() for each in result["decisions"])
+        for result in (output, want)
+    )
+    if have != wanted:
+        return _describe_mismatch(list((have - wanted).elements()), list((wanted - have).elements()), "decisions")
+    return _compare_exactly(output["changes"], want["changes"], "changes")
+
+
+def _compare_exactly(actual: Any, expected: Any, path: str) -> str | None:
+    if actual == expected:
+        return None
+    if isinstance(actual, Mapping) and isinstance(expected, Mapping):
+        for key in {**expected, **actual}:
+            if found := _compare_exactly(actual.get(key, _ABSENT), expected.get(key, _ABSENT), f"{path}.{key}"):
+                return found
+    return _describe_mismatch(actual, expected, path)
 
 
 def _without_informational_fields(record_kind: object, expected: Any) -> Any:

@@ -22,6 +22,7 @@ _FUNCTIONS: Mapping[str, str] = {
     "topology_hints": "topology_hints:replay",
     "startup": "startup:replay",
     "admission": "admission:replay",
+    "reconciliation": "reconciliation:replay",
     "checkpoint": "checkpoint:replay",
     "effective_requests": "pods:effective_requests",
     "pod_qos": "pods:qos_classes",
@@ -33,7 +34,16 @@ _FUNCTIONS: Mapping[str, str] = {
 }
 MAX_LINE_BYTES = 64 * 1024 * 1024  # far larger than any real record
 # raised if a field is missing or has the wrong type or size; only that record fails
-BAD_RECORD = (KeyError, TypeError, ValueError, AttributeError, IndexError, ArithmeticError, RecursionError)
+BAD_RECORD = (
+    KeyError,
+    TypeError,
+    ValueError,
+    AttributeError,
+    IndexError,
+    ArithmeticError,
+    RecursionError,
+    AssertionError,
+)
 
 _INVALID_UTF8 = re.compile("[\udc80-\udcff]")  # invalid UTF-8 bytes, as the surrogateescape handler represents them
 
@@ -47,8 +57,8 @@ class Context:
     is_checking: bool = False  # whether the results are only compared with `want`
     # whether the result of each operation has the node's allocations, whose size grows with the node's pods
     reports_states: bool = True
-    current: str = ""  # the ID of the record being replayed
-    # the ID of the last `admission` record that the next one may follow, and the resulting node state
+    record: JSONObject = field(default_factory=dict)  # the one being replayed
+    # the ID of the last record that the next one may follow, and the resulting node state
     last: tuple[str, Any] | None = None
 
     def machine(self, ref: str | JSONObject) -> Machine:
@@ -61,6 +71,12 @@ class Context:
         if ref not in self.machines:
             raise BadInputError(f"topology {ref!r} is not defined by an earlier record of kind topology")
         return self.machines[ref]
+
+    def follow(self, record_input: JSONObject) -> Any:
+        """Return the node as the record in `follows` has left it. Raises BadInputError if that was not the last one."""
+        if self.last is None or self.last[0] != record_input["follows"]:
+            raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
+        return self.last[1]
 
 
 Handler: TypeAlias = Callable[[JSONObject, Context], Mapping[str, Any]]
@@ -92,7 +108,7 @@ def answer(record: object, context: Context) -> dict[str, Any]:
     try:
         if kind == "topology":
             context.machines[str(ident)] = decode_machine(record_input)
-        context.current = str(ident)
+        context.record = record
         context.reports_states = not context.is_checking or _checks_states(record)
         return {**line, "output": decide(record_input, context)}
     except AgentError as error:
@@ -102,7 +118,7 @@ def answer(record: object, context: Context) -> dict[str, Any]:
 
 
 def _checks_states(record: JSONObject) -> bool:
-    """An agent's own record expects only the outcome of each operation."""
+    """A record in the log of a release up to 0.10.0 expects only the outcome of each operation."""
     match record:
         case {"input": {"before": _} | {"follows": _}, "want": {"ops": list(ops)}} if "want_later" not in record:
             return any(not isinstance(op, Mapping) or "state" in op for op in ops)

@@ -2,7 +2,7 @@
 
 Each pod, namespace and container name becomes a pseudonym that is consistent within one bundle and differs between
 bundles. Decisions can therefore still be replayed, but names cannot be recovered. Labels and annotations are
-removed, except for requests for isolated CPUs, CPU preferences and the predicted NUMA nodes.
+removed, except for requests for isolated CPUs, CPU preferences, the predicted NUMA nodes and OpenShift's partition.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from pinfold.policies.pods.cpu_preferences import (
     parse_preferences,
     requested_preferences,
 )
+from pinfold.policies.pods.host_workloads import is_host_workload, pod_uid
+from pinfold.policies.pods.partitions import PARTITION_ANNOTATION
 from pinfold.policies.topologymanager.prediction import parse_prediction
 from pinfold.support.parsing.json_text import compact
 
@@ -74,7 +76,9 @@ class Redaction:
 
     def uid(self, text: str) -> str:
         """Return a pseudonym for a UID that may contain a user-chosen name. A UID in UUID format is returned unchanged."""
-        return text if not text or _UUID.fullmatch(text) else self.name(text, "uid")
+        if not text or _UUID.fullmatch(text):
+            return text
+        return pod_uid(self.name(text, "uid")) if is_host_workload(text) else self.name(text, "uid")
 
     def full_name(self, text: str) -> str:
         """Return the pseudonym of a "namespace/name"."""
@@ -92,18 +96,23 @@ class Redaction:
 
     def state(self, state: State) -> State:
         """Return the state with all names replaced by pseudonyms."""
-        pods = {self.uid(uid): self._redact_pod_record(record) for uid, record in state.pods.items()}
+        pods = {self.uid(uid): self.pod_record(record) for uid, record in state.pods.items()}
         uids = {self.full_name(name): self.uid(uid) for name, uid in state.manifest_uids.items()}
         return replace(state, pods=pods, grants=self._redact_grants(state.grants), manifest_uids=uids)
 
-    def _redact_pod_record(self, record: PodRecord) -> PodRecord:
-        resize, first = record.resize, record.first
+    def pod_record(self, record: PodRecord) -> PodRecord:
+        """Return a pod's record with all names replaced by pseudonyms."""
+        resize, first, pod = record.resize, record.first, self.pod(record.pod)
+        if record.is_force_deleted:  # a replay derives this name
+            pod = replace(
+                pod, name=f"{self.name(record.pod.name.rpartition('.deleted-')[0], 'pod')}.deleted-{pod.uid[:8]}"
+            )
         return replace(
             record,
-            pod=self.pod(record.pod),
+            pod=pod,
             first=FirstGrant(
-                self._redact_container_keys(first.cpus),
-                self._redact_container_keys(first.memory),
+                self.container_keys(first.cpus),
+                self.container_keys(first.memory),
                 first.pod_cpus,
                 first.pod_memory,
             ),
@@ -114,10 +123,8 @@ class Redaction:
                 message=self.text(resize.message),
                 error=self.text(resize.error),
             ),
-            affinities=self._redact_container_keys(record.affinities),
-            starts=self._redact_container_keys(
-                {name: replace(each, instance="") for name, each in record.starts.items()}
-            ),
+            affinities=self.container_keys(record.affinities),
+            starts=self.container_keys({name: replace(each, instance="") for name, each in record.starts.items()}),
             unplaced=record.unplaced and replace(record.unplaced, message=self.text(record.unplaced.message)),
             degraded=record.degraded and replace(record.degraded, message=self.text(record.degraded.message)),
         )
@@ -145,7 +152,7 @@ class Redaction:
         kept = self._redact_isolated_cpu_annotations(pod) | self._redact_preference_annotations(pod)
         if zones := [{"zone": zone_name(node), "amount": amounts} for node, amounts in parse_prediction(pod).items()]:
             kept[PREDICTED_PLACEMENT] = compact(zones)
-        return kept
+        return kept | {key: "" for key in pod.annotations if key.startswith(PARTITION_ANNOTATION)}
 
     def _redact_isolated_cpu_annotations(self, pod: Pod) -> dict[str, str]:
         """Return the pod's isolated-CPU annotations, with container names replaced by pseudonyms."""
@@ -182,23 +189,22 @@ class Redaction:
         return Grants(
             replace(
                 cpu,
-                entries={self.uid(uid): self._redact_container_keys(sets) for uid, sets in cpu.entries.items()},
+                entries={self.uid(uid): self.container_keys(sets) for uid, sets in cpu.entries.items()},
                 pod_entries={self.uid(uid): cpus for uid, cpus in cpu.pod_entries.items()},
             ),
             replace(
                 memory,
-                entries={self.uid(uid): self._redact_container_keys(blocks) for uid, blocks in memory.entries.items()},
+                entries={self.uid(uid): self.container_keys(blocks) for uid, blocks in memory.entries.items()},
                 pod_entries={self.uid(uid): blocks for uid, blocks in memory.pod_entries.items()},
             ),
         )
 
-    def _redact_container_keys(self, by_container: Mapping[str, Any]) -> dict[str, Any]:
+    def container_keys(self, by_container: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a mapping with pseudonyms for its keys, which are the names of containers."""
         return {self.name(name, "c"): value for name, value in by_container.items()}
 
-    def record(self, record: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Redact a decision record (`pinfold.reconcile.decision_log.records`)."""
-        if record.get("kind") != "admission":
-            return record
+    def admission_record(self, record: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Redact a record in the decision log of a release up to 0.10.0."""
         asked, want = record["input"], record["want"]
         changed = {**asked, "ops": [self._redact_operation(op) for op in asked["ops"]]}
         if "before" in asked:
@@ -218,7 +224,7 @@ class Redaction:
             if "devices" in operation:
                 changed["devices"] = {
                     **operation["devices"],
-                    "containers": self._redact_container_keys(operation["devices"]["containers"]),
+                    "containers": self.container_keys(operation["devices"]["containers"]),
                 }
             return changed
         return {**operation, "uid": self.uid(operation["uid"])} if "uid" in operation else operation
@@ -250,7 +256,7 @@ class Redaction:
         return {
             resource: {
                 **held,
-                "entries": {self.uid(uid): self._redact_container_keys(own) for uid, own in held["entries"].items()},
+                "entries": {self.uid(uid): self.container_keys(own) for uid, own in held["entries"].items()},
                 "pod_entries": {self.uid(uid): own for uid, own in held["pod_entries"].items()},
             }
             for resource, held in grants.items()

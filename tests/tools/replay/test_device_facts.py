@@ -1,21 +1,11 @@
-"""Tests for encoding and decoding the devices in a decision record."""
+"""Tests for decoding the devices in an `admission` record."""
 
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from pinfold.model.devices import PodDevices
-from pinfold.reconcile.decision_log.records import decode_devices, encode_devices
 from pinfold.support.parsing.fields import FieldError
-
-_held = st.dictionaries(st.text(max_size=5), st.lists(st.integers(0, (1 << 70) - 1), max_size=3).map(tuple), max_size=3)
-
-
-@given(st.builds(PodDevices, st.dictionaries(st.text(max_size=5), _held, max_size=3), _held))
-def test_recorded_devices_round_trip(devices: PodDevices) -> None:
-    assert decode_devices(encode_devices(devices), "devices") == devices
+from pinfold.tools.replay.admission import decode_devices
 
 
 @pytest.mark.parametrize(

@@ -190,7 +190,7 @@ def test_explain_predicts_the_decisions_while_the_queues_fail(host, monkeypatch,
     host.put("job", "a", 1)
     inject(monkeypatch, owner, name)
     host.put("large", "", 9)
-    assert host.call("snapshot")["queueLabel"]
+    assert host.call("snapshot")["hasQueues"]
     assert host.call("explain", pod="large")["pods"][0]["json"]["reason"] == host.reasons()["large"]
     assert explain("new", "", 1)["admitted"]
     assert explain("plain", "", 2)["resize"] == "accepted"

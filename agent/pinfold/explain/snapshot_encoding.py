@@ -23,6 +23,7 @@ def encode_snapshot(node: NodeSnapshot) -> dict[str, Any]:
         "standalone": node.is_standalone,
         "queueLabel": node.queue_label,
         "rejected": [[encode_stored_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
+        "releasable": node.releasable,
         "devices": records.encode_node_devices(node.devices),
     }
 
@@ -40,6 +41,7 @@ def decode_snapshot(fields: JSONObject) -> NodeSnapshot:
         devices=records.decode_node_devices(fields["devices"]),
         queue_label=fields["queueLabel"],
         rejected=tuple(RejectedPod(decode_stored_pod(pod), *why) for pod, *why in fields["rejected"]),
+        releasable=tuple(fields["releasable"]),
         queues=None,
         locate_device=lambda desired: desired,
     )

@@ -79,7 +79,7 @@ def decide(
         return _keep_running_pods(plan, [state.pods[uid] for uid in sorted(running) if uid in state.pods])
 
     def make_plan(handlers: Handlers) -> Plan:
-        if seen.abandoned or seen.deleted:
+        if seen.releasable:
             return _release_only_if_needed(seen, cache(partial(plan_without, handlers)))
         return plan_without(handlers)
 
@@ -141,7 +141,7 @@ def _release_only_if_needed(seen: Observation, plan_without: Callable[..., Plan]
 
     plan_without: returns the plan in which the pods with the given UIDs are gone.
     """
-    candidates = (*seen.abandoned, *seen.deleted)
+    candidates = seen.releasable
 
     def count_waiting_pods(released: Sequence[str]) -> int:
         plan = plan_without(*released)

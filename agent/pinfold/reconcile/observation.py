@@ -26,6 +26,11 @@ _NOT_ABOUT_ROOM = (INVALID_POD, INVALID_PREFERENCE, DUPLICATE_UID, WAITING, HAND
 Admission = tuple[str, float]  # a pod's UID, and when it was admitted
 
 
+def describe_duplicate_uid(name: str, owner_name: str, uid: str) -> str:
+    """Return the message of a rejection with the reason DUPLICATE_UID."""
+    return f"pod {name} has the same uid as pod {owner_name}: {uid}"
+
+
 class DecisionKind(StrEnum):
     """The kinds of decision that a reconciliation can make about a pod."""
 
@@ -173,6 +178,11 @@ class Observation:
     given_to_pin: Mapping[str, Collection[str]] = field(default_factory=dict)
     # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
     instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
+
+    @property
+    def releasable(self) -> tuple[str, ...]:
+        """The UIDs of the pods that lose their allocations if another pod needs them."""
+        return (*self.abandoned, *self.deleted)
 
     @classmethod
     def of(cls, node: AdmissionNode, devices: NodeDevices) -> Observation:

@@ -143,6 +143,7 @@ class NodeView(AgentRuntimeStatus):
             is_standalone=self.has_manifests or not self.capacity.has_kubelet,
             devices=self.devices,
             rejected=tuple(rejection for rejection in self.rejected.values() if rejection.claims_room),
+            releasable=() if self.waiting is None else self.waiting.seen.releasable,
             queue_label=self.queue_label,
             queues=self.preview_queues(self) if asks_queues else None,
             locate_device=partial(locate_device, root=self.root),

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -162,12 +162,11 @@ def _explain_via_agent(
         each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
     }
     found = reader.decode({name: data for each in files.values() for name, data in each.items()})
-    pods = [template.desired.pod for each in found.values() for template in each.templates]
-    node = _fetch_snapshot(client, pods) if found else None
+    results = _explain_manifest_files(client, found) if found else {}
     for subject in files_and_pod_names:
         if isinstance(subject, Path):
-            for name in filter(found.__contains__, files[subject]):
-                yield from _explain_manifest_file(client, node, name, found[name])
+            for name in files[subject]:
+                yield from results.get(name, ())
         else:
             from pinfold.commands.explain.interference import add_interference_findings
 
@@ -187,31 +186,42 @@ def _explain_pod(client: ControlClient, name: str, namespace: str | None) -> Seq
     raise errors[0]
 
 
-def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> NodeSnapshot | None:
-    """Return the agent's snapshot; None if only the agent can decide, because of a queue or a device."""
+def _explain_manifest_files(
+    client: ControlClient, files: Mapping[str, DecodedTemplateFile]
+) -> Mapping[str, Sequence[Mapping[str, Any]]]:
+    """Explain the pods of all files in one sequence, and return the results by file.
+
+    That can take minutes, so this process does it if the agent's snapshot is enough.
+    """
     from pinfold.explain.snapshot_encoding import decode_snapshot
 
     try:
         answer = client.call("snapshot", {})
     except AgentNotRunningError as error:
         raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
-    if (label := answer["queueLabel"]) and any(is_queued(pod, label) for pod in pods):
-        return None
+    node = decode_snapshot(answer["snapshot"])
+    templates: dict[str, Sequence[PodTemplate]] = {}
+    for name, file in files.items():
+        data, gates = file.text.encode(), node.managers.gates
+        decoded = decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=node.queue_label)
+        templates[name] = decoded.templates
+    in_order = list(chain.from_iterable(templates.values()))
+    if _needs_agent(node, [each.desired.pod for each in in_order], has_queues=answer["hasQueues"]):
+        texts = [(name, file.text) for name, file in files.items()]
+        results = iter(client.call("explain", {"files": texts})["pods"])
+    else:
+        results = iter(_explain_templates(node, in_order))
+    return {name: list(islice(results, len(found))) for name, found in templates.items()}
+
+
+def _needs_agent(node: NodeSnapshot, pods: Sequence[Pod], *, has_queues: bool) -> bool:
+    """Return whether only the agent can decide, because of a device or a queue. Room may be kept for a queue's waiting pod."""
     if any(valid_preferences(pod).device for pod in pods):
-        return None
-    return decode_snapshot(answer["snapshot"])
-
-
-def _explain_manifest_file(
-    client: ControlClient, node: NodeSnapshot | None, name: str, decoded_file: DecodedTemplateFile
-) -> Sequence[Mapping[str, Any]]:
-    """Explain each pod in a manifest file. That can take minutes, so this process does it if it has the agent's snapshot."""
-    if node is not None:
-        data, gates = decoded_file.text.encode(), node.managers.gates
-        found = decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=node.queue_label)
-        return _explain_templates(node, found.templates)
-    results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})["pods"]
-    return results
+        return True
+    names = {pod.namespaced_name for pod in pods}
+    edited = [record.pod for record in node.state.pods.values() if record.pod.namespaced_name in names]
+    waiting = [rejection.pod for rejection in node.rejected]
+    return has_queues and any(is_queued(pod, node.queue_label) for pod in (*pods, *edited, *waiting))
 
 
 def _explain_offline(

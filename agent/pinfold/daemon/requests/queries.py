@@ -22,7 +22,7 @@ from pinfold.daemon.requests.changes import find_admitted_pod
 from pinfold.explain.display.explanation import Explanation, explain_each
 from pinfold.model.status_keys import HostIsolationEntry, Status
 from pinfold.pods.formats.pod_names import full_names
-from pinfold.pods.formats.workloads.pod_templates import decode_templates
+from pinfold.pods.formats.workloads.pod_templates import PodTemplate, decode_templates
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.query_work import taking_turns, working_for
@@ -56,7 +56,7 @@ class ControlQueries:
     def _answer(self, method: str, params: Mapping[str, Any], caller: Caller) -> Mapping[str, Any]:
         if method == "interference":
             return self._get_interference_inputs(str(params.get("pod")))
-        is_new_pod = method == "snapshot" or "manifest" in params
+        is_new_pod = method == "snapshot" or "manifest" in params or "files" in params
         # read before the refresh, so that the view lists the problem of each part that is not isolated
         isolation, parts = None, Features()
         if method == "status" and self.outputs.host is not None:
@@ -76,8 +76,7 @@ class ControlQueries:
             node = view.take_snapshot()
             with taking_turns(self._turns["snapshot"]):
                 snapshot = encode_snapshot(node)
-            label = "" if node.queues is None else node.queue_label
-            return {"version": __version__, "snapshot": snapshot, "queueLabel": label}
+            return {"version": __version__, "snapshot": snapshot, "hasQueues": node.queues is not None}
         with taking_turns(self._turns["manifest" if is_new_pod else "pod"]):
             found = _explain_manifest(view, params) if is_new_pod else [_explain_pod(view, params)]
         return {"pods": [each.encode_all_forms() for each in found]}
@@ -125,12 +124,17 @@ class ControlQueries:
 
 
 def _explain_manifest(view: NodeView, params: Mapping[str, Any]) -> list[Explanation]:
-    """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
-    text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
-    decoded = decode_templates(
-        text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
-    )
-    return list(explain_each(view.take_snapshot(), decoded.templates))
+    """Explain the pods of one `manifest`, or of `files`, which are pairs of a name and a text.
+
+    This competes with the loop for the interpreter, so `pinfold explain` avoids it.
+    """
+    templates: list[PodTemplate] = []
+    for name, text in params.get("files") or [(params.get("file", "manifest"), params.get("manifest", ""))]:
+        data = str(text).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
+        templates += decode_templates(
+            data, str(name), gates=view.managers.gates, queue_label=view.queue_label
+        ).templates
+    return list(explain_each(view.take_snapshot(), templates))
 
 
 def _explain_pod(view: NodeView, params: Mapping[str, Any]) -> Explanation:

@@ -24,6 +24,7 @@ from pinfold.explain.rules.dry_run import (
 from pinfold.explain.rules.pod_state import WAITING, Condition, PodState
 from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.cpuset import union
+from pinfold.model.derived import without_keys
 from pinfold.model.eviction import Eviction
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
@@ -57,6 +58,7 @@ class Explanation:
     record: PodRecord | None = None  # the pod's new record; None keeps its current one
     inventory: DeviceInventory | None = None  # the node's devices after the admission; None if they are unchanged
     brief: str = ""  # `text` for a terminal, which names fewer other pods
+    released: Sequence[str] = ()  # the UIDs of the pods that would give way to it
 
     def encode_all_forms(self) -> dict[str, Any]:
         """Return the explanation as the control socket sends it."""
@@ -67,7 +69,8 @@ class Explanation:
         if not self.verdict.admitted:
             return state
         record = self.record or state.pods.get(self.pod.uid, PodRecord(self.pod))
-        return replace(state, grants=self.verdict.grants, pods={**state.pods, self.pod.uid: record})
+        pods = {**without_keys(state.pods, self.released), self.pod.uid: record}
+        return replace(state, grants=self.verdict.grants, pods=pods)
 
 
 def explain(
@@ -238,5 +241,12 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
         return "\n".join(map(visible, lines))
 
     return Explanation(
-        derivation.pod, run.verdict, render(brief=False), encoded, run.record, run.inventory, render(brief=True)
+        derivation.pod,
+        run.verdict,
+        render(brief=False),
+        encoded,
+        run.record,
+        run.inventory,
+        render(brief=True),
+        run.released,
     )

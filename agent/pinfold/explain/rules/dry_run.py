@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import Protocol
 
+from pinfold.checkpoints.repair.replacement import fewest_to_release
 from pinfold.explain.rules.advice import AdmissionTrials, advised
 from pinfold.explain.rules.derivation import Derivation, contain_search_errors, derive
 from pinfold.explain.rules.memory_groups import describe_running_split, describe_split
@@ -22,6 +23,7 @@ from pinfold.model.problems import describe_failure
 from pinfold.model.quantity import Quantity
 from pinfold.model.resource_claims import NO_CLAIMS, ClaimedDevice
 from pinfold.model.state import Grants, PodRecord, Resize, State
+from pinfold.model.text.plurals import join_names
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
@@ -45,6 +47,7 @@ from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.beside_kubelet import unplaced
 from pinfold.reconcile.devices.assigned import devices_for_admission
 from pinfold.reconcile.handlers import ask
+from pinfold.reconcile.observation import DUPLICATE_UID, describe_duplicate_uid
 from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
 from pinfold.reconcile.queue_gate import Answer
 from pinfold.reconcile.tokens.device_choice import (
@@ -92,6 +95,7 @@ class DryRun:
     record: PodRecord | None = None  # the pod's new record; None keeps its current one
     inventory: DeviceInventory | None = None  # the node's devices after the admission; None if they are unchanged
     resize: ResizeOutcome | None = None  # if the manifest resizes a running pod
+    released: Sequence[str] = ()  # the UIDs of the pods that would give way to it
     replicas: ReplicaFit | None = None  # if the workload has several
     claimed: Sequence[ClaimedDevice] = ()  # the devices of an admitted pod's resource claims
     state: PodState = field(default_factory=PodState)  # if the node has the pod already
@@ -185,11 +189,40 @@ def _try_new_pod(
     template: Template | None = None,
     assumes_devices: bool = False,
 ) -> DryRun:
-    """Try the admission of a new pod.
+    """Try the admission of a new pod. As in `decide`, the fewest releasable pods give way to it.
 
     replaced_pod: the running pod that the new one replaces.
     assumes_devices: whether a kubelet would check the extended resources that the node does not report.
     """
+
+    @cache
+    def try_without(*uids: str) -> DryRun:
+        return _try_admission(
+            node.without(uids), inventory, desired, replaced_pod, template, assumes_devices=assumes_devices
+        )
+
+    # The agent checks an edit before it releases any pod.
+    if try_without().verdict.admitted or replaced_pod is not None:
+        return try_without()
+    candidates = [uid for uid in node.releasable if uid in node.state.pods]
+    released = fewest_to_release(candidates, lambda uids: not try_without(*uids).verdict.admitted)
+    run = try_without(*released)
+    if not released:
+        return run
+    names = join_names([node.state.pods[uid].pod.namespaced_name for uid in released])
+    note = f"the pod would get the room of {names}, because a deleted pod or a pin without a unit gives way"
+    return replace(run, released=released, notes=[note, *run.notes])
+
+
+def _try_admission(
+    node: NodeSnapshot,
+    inventory: DeviceInventory,
+    desired: DesiredPod,
+    replaced_pod: PodRecord | None,
+    template: Template | None,
+    *,
+    assumes_devices: bool,
+) -> DryRun:
     unchecked: list[str] = []
     if assumes_devices:
         node, assumed = _assume_unlimited_devices(node, desired.pod)
@@ -203,7 +236,8 @@ def _try_new_pod(
         inventory = DeviceInventory.of(devices, node.state)
         notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
     managers, state, hugepages = node.managers, node.state, node.hugepages
-    if not pod.uid or template is not None:
+    uid_owner = state.pods.get(pod.uid)
+    if not pod.uid or template is not None or uid_owner is not None:
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
     is_workload = template is not None and template.kind != "Pod"
@@ -215,8 +249,10 @@ def _try_new_pod(
         notes += _note_preferences_beside_kubelet(managers, pod)
     if replaced_pod is not None and not admitted_by_kubelet(replaced_pod.source):
         verdict, derivation = _reject_if_misspelled(node, desired, verdict, derivation)
+    if uid_owner is not None and node.is_standalone and template is None:  # an API server assigns a new UID
+        verdict, derivation = _reject_duplicate_uid(node, uid_owner.pod, verdict, derivation)
     queue = QueueFinding()
-    if node.queues is not None and verdict.reason != INVALID_POD:
+    if node.queues is not None and verdict.reason not in (INVALID_POD, DUPLICATE_UID):
         queue = node.queues.check_new_pod(state, pod, has_room=verdict.admitted)
     if queue.rejection is not None and not verdict.admitted:
         notes.append(f"the node would also reject the pod: {verdict.reason}: {verdict.message}")
@@ -283,6 +319,14 @@ def _reject_if_misspelled(
     rule = "the running pod is not replaced if its new manifest has a misspelt field"
     verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
     return verdict, replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+
+
+def _reject_duplicate_uid(
+    node: NodeSnapshot, owner: Pod, verdict: AdmissionResult, derivation: Derivation
+) -> tuple[AdmissionResult, Derivation]:
+    message = describe_duplicate_uid(derivation.pod.namespaced_name, owner.namespaced_name, owner.uid)
+    verdict = AdmissionResult(False, node.state.grants, verdict.claims, DUPLICATE_UID, message, "remove metadata.uid")
+    return verdict, _as_rejected(derivation, verdict, "no two pods may have the same UID")
 
 
 def _apply_queue_finding(

@@ -28,6 +28,9 @@ class NodeSnapshot(AdmissionNode):
     capacity: NodeCapacity  # a manifest has not passed a kubelet's check yet
     devices: NodeDevices
     rejected: tuple[RejectedPod, ...]  # the pods that wait for room
+    releasable: tuple[
+        str, ...
+    ]  # UIDs of the pods that give way to any other: pins without a unit, and force-deleted pods
     queue_label: str
     queues: QueuePreview | None  # None if no queue is checked
     locate_device: Callable[[DesiredPod], DesiredPod] = field(compare=False)  # resolves a `near=` preference

@@ -62,7 +62,7 @@ class WaitingPods:
         is_same_node = new.managers is self.managers and new.node is self.node and new.state is self.state
         if not is_same_node or (new.seen.paused, new.seen.hugepages) != (self.seen.paused, self.seen.hugepages):
             return new
-        names = ("devices", "abandoned", "without_unit", "silent_sources")
+        names = ("devices", "releasable", "without_unit", "silent_sources")
         has_same_inputs = all(getattr(new.seen, name) == getattr(self.seen, name) for name in names)
         if has_same_inputs and new.rejected == self.rejected and (not new.rejected or new.handlers == self.handlers):
             return self

@@ -34,6 +34,7 @@ from pinfold.reconcile.observation import (
     DecisionKind,
     RejectedPod,
     WaitDetail,
+    describe_duplicate_uid,
 )
 from pinfold.reconcile.steps.reconciliation import Reconciliation
 from pinfold.reconcile.steps.resizes import adjust_allocations
@@ -102,7 +103,7 @@ def admit_new(
         records_by_name[name] = record
         if record.phase is not PodPhase.TERMINATING:
             names_by_uid[uid] = name
-    ordered: Iterable[DesiredPod] = wanted
+    ordered: Iterable[DesiredPod] = _with_recreated_pods_first(run, wanted)
     for handler in run.handlers:
         ordered = in_order_of(handler, run, ordered)
     for desired in ordered:
@@ -114,7 +115,7 @@ def admit_new(
         if name in run.refused:
             continue  # only the first listed pod of each name is considered
         if uid_owner != name:
-            message = f"pod {name} has the same uid as pod {uid_owner}: {pod.uid}"
+            message = describe_duplicate_uid(name, uid_owner, pod.uid)
             run.reject(RejectedPod(pod, DUPLICATE_UID, message), DecisionKind.REFUSED)
         elif existing := records_by_name.get(name) or run.state.pods.get(pod.uid):
             is_same_pod = name in records_by_name and existing.pod.uid == pod.uid
@@ -129,6 +130,22 @@ def admit_new(
             if pod.uid in run.state.pods:
                 records_by_name[name] = run.state.pods[pod.uid]
     ask(run.handlers, lambda handler: handler.finish(run))
+
+
+def _with_recreated_pods_first(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
+    """Move each pod that an edit recreates ahead of the other manifests. It was terminated only because its new version fits."""
+    if not run.released:
+        return wanted
+    fingerprints = {}
+    for decision in run.decisions:
+        if decision.event is DecisionKind.RELEASED and (record := run.before.pods.get(decision.pod.uid)):
+            fingerprints[record.pod.namespaced_name] = record.fingerprint
+
+    def comes_later(desired: DesiredPod) -> bool:
+        is_recreated = fingerprints.get(desired.pod.namespaced_name, desired.fingerprint) != desired.fingerprint
+        return not (is_recreated or admitted_by_kubelet(desired.source))
+
+    return sorted(wanted, key=comes_later)
 
 
 def _renew_rejection(run: Reconciliation, pod: Pod, last: RejectedPod | None) -> RejectedPod | None:

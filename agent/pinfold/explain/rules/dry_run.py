@@ -232,7 +232,7 @@ def _try_admission(
     if replaced_pod is not None:
         uid = replaced_pod.pod.uid
         devices = replace(node.devices, pods=without_key(node.devices.pods, uid))
-        node, pod = replace(node.without([uid]), devices=devices), replace(pod, uid=uid)
+        node, pod = replace(_without_replaced_pod(node, replaced_pod), devices=devices), replace(pod, uid=uid)
         inventory = DeviceInventory.of(devices, node.state)
         notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
     managers, state, hugepages = node.managers, node.state, node.hugepages
@@ -253,7 +253,8 @@ def _try_admission(
         verdict, derivation = _reject_duplicate_uid(node, uid_owner.pod, verdict, derivation)
     queue = QueueFinding()
     if node.queues is not None and verdict.reason not in (INVALID_POD, DUPLICATE_UID):
-        queue = node.queues.check_new_pod(state, pod, has_room=verdict.admitted)
+        # a recreated pod does not wait behind the others of its queue
+        queue = node.queues.check_new_pod(state, pod, has_room=verdict.admitted and replaced_pod is None)
     if queue.rejection is not None and not verdict.admitted:
         notes.append(f"the node would also reject the pod: {verdict.reason}: {verdict.message}")
     verdict, derivation = _apply_queue_finding(node, queue, verdict, derivation)
@@ -279,6 +280,16 @@ def _try_admission(
     named = pod if template is None else replace(pod, name=template.name)
     record = PodRecord(named, fingerprint=desired.fingerprint)
     return DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+
+
+def _without_replaced_pod(node: NodeSnapshot, record: PodRecord) -> NodeSnapshot:
+    """Return the node as a pod's replacement finds it. A kubelet's pod comes after the pods that wait for its room."""
+    from pinfold.explain.rules.resize_remedies import RemedyFinder
+
+    left = node.without([record.pod.uid])
+    if not admitted_by_kubelet(record.source):
+        return left
+    return replace(left, state=RemedyFinder(node, node.devices, ()).delete(record.pod.uid).state)
 
 
 def _admit_new_pod(

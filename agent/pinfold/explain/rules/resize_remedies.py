@@ -101,7 +101,7 @@ class RemedyFinder:
             return Remedies(refer_to_explain(self.state.pods[uid].pod.namespaced_name))
         ways = ["recreate the pod with the new size"] if self.fits_if_recreated(uid) else []
         neighbors, is_complete = self._list_neighbors(uid)
-        in_the_way = [other for other in neighbors if _is_resized(self._delete(other.pod.uid), uid)]
+        in_the_way = [other for other in neighbors if _is_resized(self.delete(other.pod.uid), uid)]
         if in_the_way:
             ways.append(self._advise_on_neighbors(in_the_way))
         for policy in LESS_STRICT.get(self.managers.topology.name, ()):
@@ -159,9 +159,9 @@ class RemedyFinder:
         """
         record = self.state.pods[uid]
         pod = record.resize.desired or record.pod
-        if is_host_workload(uid) or not (result := self._delete(uid).admit(pod, record.source)).admitted:
+        if is_host_workload(uid) or not (result := self.delete(uid).admit(pod, record.source)).admitted:
             return None
-        run = self._start_run(self._delete(uid).as_admission_node())
+        run = self._start_run(self.delete(uid).as_admission_node())
         for earlier in self._rejected:
             try_admit(run, DesiredPod(earlier))
         if run.state is not run.before:
@@ -177,7 +177,8 @@ class RemedyFinder:
         result = run.admit(record.resize.desired or record.pod, record.source)
         return result if result.admitted else None
 
-    def _delete(self, uid: str) -> Reconciliation:
+    def delete(self, uid: str) -> Reconciliation:
+        """Return the node after a pod has ended, and the admitted pods that wait have been served."""
         if uid not in self._without:
             node = replace(self._node.without([uid]), state=self.state)  # the run releases the pod itself
             self._without[uid] = self._retry(node, self.state.pods[uid])

@@ -20,7 +20,8 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 1. Add a field without a default to `AdmissionNode`, and its check to `admit_pod`. Every trial gets the field through `replace`.
 2. Run mypy, which names each place that builds the value. The agent decides on that of `Observation.describe_node`, and
    explains from that of `NodeView.take_snapshot`. The extender and `kubectl pinfold fit` use `AdmissionInputs.describe_node`.
-3. If the agent observes the input, also set it in `Observation.of`, from which trial reconciliations start.
+3. If the agent observes the input, also set it in `Observation.of`, from which trial reconciliations start, and encode it
+   with the other fields of `Observation` in reconcile/decision_log/.
 4. Give it a value in tests/harness/snapshots.py, and a mode in tests/explain/test_one_verdict.py.
 
 Rules and their sources:

@@ -134,16 +134,11 @@ def admit_new(
 
 def _with_recreated_pods_first(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
     """Move each pod that an edit recreates ahead of the other manifests. It was terminated only because its new version fits."""
-    if not run.released:
+    if not (recreated := run.find_recreated_pods()):
         return wanted
-    fingerprints = {}
-    for decision in run.decisions:
-        if decision.event is DecisionKind.RELEASED and (record := run.before.pods.get(decision.pod.uid)):
-            fingerprints[record.pod.namespaced_name] = record.fingerprint
 
     def comes_later(desired: DesiredPod) -> bool:
-        is_recreated = fingerprints.get(desired.pod.namespaced_name, desired.fingerprint) != desired.fingerprint
-        return not (is_recreated or admitted_by_kubelet(desired.source))
+        return desired.pod.namespaced_name not in recreated and not admitted_by_kubelet(desired.source)
 
     return sorted(wanted, key=comes_later)
 

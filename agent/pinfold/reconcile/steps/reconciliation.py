@@ -174,6 +174,19 @@ class Reconciliation:
         others = find_unpinned_cpus(self.state, self.seen.devices)
         return with_unpinned_cpus(devices, with_own_containers(self.managers, pod, own, others))
 
+    def find_recreated_pods(self) -> set[str]:
+        """Return the "namespace/name" of each pod that this reconciliation has released, and whose manifest has changed."""
+        fingerprints = {}
+        for decision in self.decisions:
+            if decision.event is DecisionKind.RELEASED and (record := self.before.pods.get(decision.pod.uid)):
+                fingerprints[record.pod.namespaced_name] = record.fingerprint
+        recreated = set()
+        for desired in self.wanted if fingerprints else ():
+            name = desired.pod.namespaced_name
+            if name in fingerprints and fingerprints[name] != desired.fingerprint:
+                recreated.add(name)
+        return recreated
+
     def as_admission_node(self) -> AdmissionNode:
         """Return the node as a manifest pod finds it now."""
         return self.seen.describe_node(self.managers, self.node, self.state)

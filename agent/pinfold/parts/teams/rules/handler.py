@@ -121,19 +121,20 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
         return None
 
     def order(self, run: Reconciliation, wanted: Iterable[DesiredPod]) -> Iterator[DesiredPod]:
-        """Yield the waiting manifest pods of queues last, in queue order."""
+        """Yield the waiting manifest pods of queues last, in queue order. A pod that an edit recreates has not waited."""
         if (gate := self.queues.gate) is None:
             yield from wanted
             return
         claims = [desired.pod for desired in run.wanted if _is_waiting(run, desired) and _claims_room(run, desired.pod)]
         self._lines = WaitingLines(Trial.of(run, self.queues), gate, claims)
         waiting: dict[str, DesiredPod] = {}
+        recreated = run.find_recreated_pods()
         repeated = []  # the first listed pod of a name must be tried first
         for desired in wanted:
             name = desired.pod.namespaced_name
             if name in waiting:
                 repeated.append(desired)
-            elif _is_waiting(run, desired) and is_queued(desired.pod, gate.label):
+            elif _is_waiting(run, desired) and is_queued(desired.pod, gate.label) and name not in recreated:
                 waiting[name] = desired
             else:
                 yield desired

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 
 from pinfold.model.status_keys import AgentEntry, Status
 from pinfold.occupancy.formats.report import encode_occupancy
-from pinfold.status.formats.status_json import AgentCondition, Measurements, encode_status
 from release.reference import samples
 from release.reference.config_schema import config_schema
 from release.reference.markdown import fold_repeated_keys, table
@@ -49,8 +48,6 @@ def files() -> dict[str, str]:
 
 def _status() -> Status:
     """Return the status of the sample node as the control socket serves it."""
-    view = samples.node_view()
-    status = encode_status(
-        view.state, view.managers, AgentCondition(ready=True), measured=Measurements(verification=view.verification)
-    )
-    return {**status, "evictions": [], "agent": _AGENT}
+    status = samples.node_view().status()
+    del status["drift"]
+    return {**status, "agent": _AGENT}

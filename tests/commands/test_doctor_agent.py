@@ -321,7 +321,7 @@ def test_doctor_shows_each_warning_and_note_of_config_check(agent):
 @pytest.mark.parametrize(("level", "count"), [("quiet", 0), ("disturbed", 1)])
 def test_disturbed_pod_is_listed(level, count):
     status = {
-        "pods": [{"uid": "1", "namespace": "default", "name": "db"}],
+        "pods": [{"uid": "1", "namespace": "default", "name": "db", "findings": [], "resizeMessage": ""}],
         "refused": [],
         "problems": [],
         "problemDetails": [],

@@ -63,15 +63,7 @@ class MeteredNode(Node):
         return reading["level"], reading["lost"], reading["others"], reading["steal"]
 
     def metrics(self, *, pod_names=True):
-        view = self.views.read()[1]
-        observed = NodeMetricsInput(
-            view.state,
-            view.managers.machine,
-            view.ready,
-            verification=view.verification,
-            released=view.released,
-            interference=self.daemon.interference(),
-        )
+        observed = replace(NodeMetricsInput.of(self.views.read()[1]), interference=self.daemon.interference())
         collector = NodeCollector(lambda: observed, Counters(), dict, kubelet_names=False, pod_names=pod_names)
         return format_metrics(collector.collect())
 

@@ -12,6 +12,7 @@ import pytest
 
 from pinfold.checkpoints.formats import state as state_format
 from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES
+from pinfold.daemon.publish.pod_events import PodEvents
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import add
 from pinfold.model.quantity import Quantity
@@ -32,7 +33,6 @@ from pinfold.policies.resize.state import Actuation
 from pinfold.proto import podresources_v1_pb2 as v1
 from pinfold.reconcile.decide import decide, settle
 from pinfold.reconcile.decision_log.rounds import DecisionRound
-from pinfold.reconcile.events import PodEvents
 from pinfold.reconcile.observation import Observation, Plan
 from pinfold.reconcile.unchanged_pods import UnchangedPodTracker
 from pinfold.reconcile.wanted_pods import ending
@@ -232,10 +232,11 @@ def test_incremental_reports_match_full_rebuild(some_steps: list[Step]) -> None:
 
 
 def test_incremental_events_match_full_rebuild(some_steps: list[Step]) -> None:
-    incremental, full = PodEvents(State(EPOCH)), PodEvents(State(EPOCH))
-    for state in (step.plan.state for step in some_steps):
+    incremental, full = PodEvents(CONFIGURATIONS[0], State(EPOCH)), PodEvents(CONFIGURATIONS[0], State(EPOCH))
+    for step in some_steps:
+        state = step.plan.state
         copied = replace(state, pods={uid: replace(record) for uid, record in state.pods.items()})
-        assert incremental.update(state) == full.update(copied)
+        assert incremental.update(step.managers, state) == full.update(step.managers, copied)
 
 
 @pytest.mark.parametrize("seed", SEEDS[:20])

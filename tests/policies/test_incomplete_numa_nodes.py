@@ -21,11 +21,12 @@ from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.devices import PodDevices
 from pinfold.model.pod import QOSClass
 from pinfold.model.state import PodRecord, State, nodes_of
+from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.cpumanager.static import numa_nodes_of
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.adoption import EffectiveCpuset, RunningPod, adopt
-from pinfold.status.formats.status_json import AgentCondition, encode_status
+from pinfold.status.formats.status_json import encode_status
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.machine import Machine
 from pinfold.topology.sysfs.reader import read_topology
@@ -110,7 +111,7 @@ def test_memory_that_a_driver_adds_to_an_empty_node_is_noticed(tmp_path: Path) -
 @pytest.mark.parametrize("policy", ["None", "Static"])
 def test_status_shows_empty_nodes_in_one_line_and_keeps_them_in_json(policy: str) -> None:
     now = managers(GB200, memory_policy=policy)
-    nodes = encode_status(State(EPOCH, grants=fresh(now)), now, AgentCondition(ready=True))["numa"]
+    nodes = encode_status(State(EPOCH, grants=fresh(now)), now, AgentRuntimeStatus())["numa"]
     assert [each["node"] for each in nodes] == list(range(34))
     _, *rows, last = format_numa_table(nodes, wide=False)
     assert [click.unstyle(row).split()[0] for row in rows] == ["0", "1", "2", "10", "18", "26"]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from pinfold.daemon.publish.pod_events import PodEvents
 from pinfold.enforcement.rules.intents import CgroupOptions, intent
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodProblem, Resize, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.reconcile.decide import decide
-from pinfold.reconcile.events import PodEvents
 from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import cpus_of, named, node
 from tests.harness.pods import guaranteed
@@ -27,7 +27,7 @@ class Node:
     def __init__(self, policy="single-numa-node", topology=None, **config):
         self.managers = node(topology or regular(8, numa=2), topology_policy=policy, memory_gib=8, **config)
         self.state, self.pods, self.gpus, self.now = State(EPOCH, grants=fresh(self.managers)), {}, {}, 0.0
-        self._events, self.events = PodEvents(self.state), []
+        self._events, self.events = PodEvents(self.managers, self.state), []
         self.instances = {}
 
     def put(self, name, cpus, memory="1Gi", *others, resources=None, resize=Resize()):  # noqa: B008
@@ -51,7 +51,7 @@ class Node:
             list(self.pods.values()), now_seconds=self.now, devices=devices, instances=self.instances, **seen
         )
         self.state = decide(self.managers, capacity("cpu=64"), self.state, seen, {}, retry=True).state
-        self.events += [(each.reason, each.warning) for each in self._events.update(self.state)]
+        self.events += [(each.reason, each.warning) for each in self._events.update(self.managers, self.state)]
 
     @property
     def cpus(self):

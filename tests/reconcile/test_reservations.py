@@ -9,12 +9,13 @@ import pytest
 
 from pinfold.commands.status import format_node_status
 from pinfold.model.state import Resize, ResizeState, State
+from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.grants import fresh
 from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
-from pinfold.status.formats.status_json import AgentCondition, encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sized
 from tests.harness.states import EPOCH
@@ -67,7 +68,7 @@ def test_memory_that_outgrows_its_numa_node_reserves_only_what_it_lacks(shape, s
     assert here.reserved() == [("db", "", {0: 6, 1: 4})]
     here.put("new", guaranteed("1", "60Gi"))
     assert here.is_placed("new")
-    lines = format_node_status(encode_status(here.state, here.managers, AgentCondition(ready=True)))
+    lines = format_node_status(encode_status(here.state, here.managers, AgentRuntimeStatus()))
     assert "can span NUMA nodes 0-1 once these pods have left: default/log, default/new\n" in "\n".join(lines)
 
 
@@ -132,7 +133,7 @@ def test_status_shows_each_reservation_and_its_owner():
     here.put("neighbor", guaranteed("4", "60Gi"))
     here.put("a", guaranteed("4", "4Gi"))
     here.put("b", guaranteed("5"))
-    status = encode_status(here.state, here.managers, AgentCondition(ready=True))
+    status = encode_status(here.state, here.managers, AgentRuntimeStatus())
     assert {each["name"]: each["reservation"] for each in status["pods"]} == {
         "a": {"cpus": "6-7", "memory": [{"type": "memory", "size": 2 * GIB, "numa": [0]}]},
         "b": {"cpus": "15", "memory": []},

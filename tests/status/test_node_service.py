@@ -24,7 +24,7 @@ from tests.harness.agents import pod_text
 from tests.harness.custom_workloads import custom, ray, train_job
 from tests.harness.pods import amounts
 from tests.status.node_service import PATIENCE_SECONDS, Served, served
-from tests.status.views import CAPACITY, empty_view, exclusive, shared, with_pods
+from tests.status.views import CAPACITY, empty_view, exclusive, released, shared, with_pods
 
 __all__ = ["served"]  # a fixture
 
@@ -78,6 +78,7 @@ def test_watch_sends_full_state_then_changes(served: Served) -> None:
 
 
 def test_resumed_watch_sends_only_later_changes(served: Served) -> None:
+    served.client.stub.Status(v1.StatusRequest())  # the first change is always sent again
     served.show(with_pods(served.view, exclusive("a", 1)))
     seen = next(served.events()).state.position
     served.show(with_pods(served.view, exclusive("a", 1), exclusive("b", 1)))
@@ -88,6 +89,7 @@ def test_resumed_watch_sends_only_later_changes(served: Served) -> None:
 
 
 def test_consecutive_updates_are_coalesced_into_one_change_event(served: Served) -> None:
+    served.client.stub.Status(v1.StatusRequest())  # the first change is always sent again
     served.show(with_pods(served.view, exclusive("a", 1)))
     seen = served.client.stub.Status(v1.StatusRequest()).state.position  # a stream could still be reading
     served.show(with_pods(served.view, exclusive("a", 1), exclusive("b", 1), shared("c")))
@@ -97,9 +99,19 @@ def test_consecutive_updates_are_coalesced_into_one_change_event(served: Served)
 
 
 def test_resumed_watch_responds_immediately_even_without_changes(served: Served) -> None:
+    served.client.stub.Status(v1.StatusRequest())
+    served.show(with_pods(served.view, exclusive("a", 1)))
     seen = next(served.events()).state.position
     event = next(served.events(seen))
     assert (event.kind, event.state.node.name, pod_names(event.state)) == (v1.WatchEvent.CHANGE, "node-1", [])
+
+
+def test_watch_that_resumes_at_an_agent_that_was_released_while_stopped_loses_the_cpus(served: Served) -> None:
+    before = with_pods(served.view, exclusive("a", 1))
+    served.show(released(before))
+    seen = v1.Position(epoch=str(before.state.epoch), generation=before.state.generation)
+    (pod,) = next(served.events(seen)).state.pods
+    assert (pod.containers[0].isolation, pod.containers[0].cpus) == (v1.Container.HOST, "")
 
 
 @pytest.mark.parametrize(

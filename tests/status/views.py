@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from pinfold.daemon.publish.published_state import ModeFilter
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod
 from pinfold.model.state import Epoch, PolicyInForce, State
@@ -45,3 +46,8 @@ def with_pods(view: NodeView, *pods: Pod) -> NodeView:
     seen = Observation([DesiredPod(pod) for pod in pods], now_seconds=1.0)
     plan = decide(view.managers, view.capacity, view.state, seen, view.rejected)
     return replace(view, state=plan.state, rejected=plan.refused)
+
+
+def released(view: NodeView) -> NodeView:
+    """Return the view that the agent publishes after `pinfold release --apply`."""
+    return ModeFilter(observe_only=False).filter_view(replace(view, paused=True, released=True))

@@ -23,10 +23,10 @@ from pinfold.model.status_keys import (
     NUMAMemory,
     PodEntry,
     PodIdentity,
-    PodNote,
     Status,
+    describe_finding,
     get_idle_state,
-    get_note,
+    list_marks,
 )
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
@@ -41,7 +41,6 @@ from pinfold.status.display.interference import (
 )
 from pinfold.status.formats.problems import decode_problems, without_rejected_edits
 from pinfold.support.display.table import (
-    POD_MARKS,
     Cell,
     TableLayout,
     Tone,
@@ -351,31 +350,18 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
         name = _format_namespaced_name(pod)
         if (unit := pod.get("unit")) and unit != f"{pod['name']}.service":
             yield f"{name} pins {unit}"
-        words: Mapping[PodNote, str] = {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}
-        for mark, word in words.items():
-            if note := get_note(pod, mark):
-                yield f"{name} " + toned(word, Tone.WARNING) + f": {format_cause(note)}"
-        if advice := get_note(pod, "memoryNotPinned"):
-            yield f"{name} " + toned("memory not pinned", Tone.WARNING) + f": {advice}"
-        if granted := get_note(pod, "cpuPreferences"):
+        yield from _format_findings(name, pod)
+        if granted := pod.get("cpuPreferences"):
             idle = union(CPUSet.parse(each.get("idleCpus", "")) for each in pod["containers"])
             yield f"{name} has the CPU preferences {describe_granted(granted, idle)}"
         if claimed := pod.get("claimedDevices"):
             yield f"{name} has claimed {describe_claimed_devices(claimed)}"
-        if unmet := get_note(pod, "unmetPreferences"):
-            yield f"{name} " + toned("preferences not met", Tone.WARNING) + f": {unmet}"
-        if get_note(pod, "resizeHint"):
-            yield f"  hint: {pod['resizeHint']}"
-        if split := get_note(pod, "splitInMemoryGroup"):
-            yield f"{name} is split in a memory group: {split}"
-        if lowered := get_note(pod, "loweredQuotas"):
-            yield f"{name} has lowered CPU quotas, to share the pod's limit: {lowered}"
         if reservation := pod["reservation"]:
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
             from pinfold.policies.differences import SHORTAGE_REASONS  # slow, and rarely needed
 
-            purpose = "what it has lost" if get_note(pod, "degradedReason") in SHORTAGE_REASONS else "its resize"
+            purpose = "what it has lost" if pod["degradedReason"] in SHORTAGE_REASONS else "its resize"
             yield f"{name} " + toned("has room set aside", Tone.WARNING) + f" for {purpose}: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
             yield f"{name} shares CPUs: {format_cause(reason)}"
@@ -402,17 +388,30 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
         yield "rejected pods are retried automatically when resources are released"
 
 
+def _format_findings(name: str, pod: PodEntry) -> Iterator[str]:
+    for finding in pod["findings"]:
+        if finding["kind"] == "whyShared":  # see `_list_shared_pool_reasons`
+            continue
+        label = f"resize {pod['resize']}" if finding["kind"] == "resize" else finding["label"]
+        is_plain = finding["severity"] == "note" and finding["kind"] != "resize"
+        has_hint = finding["remedy"] == pod["resizeHint"] != ""
+        text = finding["message"] if has_hint else describe_finding(finding)
+        yield f"{name} " + toned(label, Tone.PLAIN if is_plain else Tone.WARNING) + f": {format_cause(text)}"
+        if has_hint:
+            yield f"  hint: {finding['remedy']}"
+
+
 def _list_shared_pool_reasons(pod: PodEntry, *, per_container: bool) -> list[str]:
     """Return the reasons why a pod uses the shared pool. Reasons already shown as pod warnings are omitted.
 
     per_container: return one reason per container instead of one for the whole pod.
     """
-    if get_note(pod, "waiting"):
+    if "waiting" in pod:
         return []
     # a container in a pod shared pool is pinned, and its row says so
     unpinned = [container for container in pod["containers"] if container["isolation"] != Isolation.POD]
-    reasons = [each["whyShared"] for each in unpinned] if per_container else [get_note(pod, "whyShared")]
-    warnings = [get_note(pod, mark) for mark in POD_MARKS]
+    reasons = [each["whyShared"] for each in unpinned] if per_container else [pod["whyShared"]]
+    warnings = [text for mark in list_marks(pod) for text in (mark["message"], describe_finding(mark))]
     return [each for each in dict.fromkeys(reasons) if each and each not in warnings]
 
 
@@ -421,7 +420,7 @@ def _list_pod_and_container_allocations(pod: PodEntry) -> Sequence[ContainerEntr
 
     The containers of a waiting pod have no CPUs.
     """
-    if get_note(pod, "waiting"):
+    if "waiting" in pod:
         return [{**container, "cpus": ""} for container in pod["containers"]]
     whole: ContainerEntry = {
         "name": "",
@@ -440,7 +439,7 @@ def _build_pod_table_rows(
     pod: PodEntry, cpus_by_numa_node: Mapping[int, CPUSet], now: float | None
 ) -> Iterator[dict[str, str | Cell]]:
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
-    marked = next((word for mark, word in POD_MARKS.items() if get_note(pod, mark) and mark not in _KERNEL_MARKS), "")
+    marked = next((mark["label"] for mark in list_marks(pod) if mark["kind"] not in _KERNEL_MARKS), "")
     marked = get_idle_state(pod) or marked
     since = pod["admittedSeconds"]
     for part in _list_pod_and_container_allocations(pod):

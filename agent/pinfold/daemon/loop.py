@@ -335,9 +335,6 @@ class Daemon:
             self._enforce(resync=resync)
         if has_decided:
             self._features.after_decision(self._state_manager.snapshot, self._status.seen)
-        with self._problems.catching_errors("decision"):
-            created = self._gate.reported.created if self._gate is not None else frozenset()
-            self._recorder.emit_pod_events(created, self._describe_replacement)
         self._status.check_containers(resync=resync, all_sources_synced=self._has_adopted)
         self._publish()
         if has_decided:
@@ -387,7 +384,7 @@ class Daemon:
                 self._recorder.record_state_repairs()
                 self._record_decisions(before.state, decisions, time.perf_counter() - started)
                 self._recorder.report_displaced(seen.wanted)
-                self._features.call("devices", "events", self._devices.report_misaligned, self._outputs.announce)
+                self._features.call("devices", "events", self._devices.report_misaligned)
             self._devices.follow_pods(seen.wanted)
         return decisions
 
@@ -427,6 +424,9 @@ class Daemon:
         with self._problems.step("publish"):
             publisher.publish_podresources(self._state_manager.state, self._state_manager.managers)
             view = self._status.build_view()
+            with self._problems.catching_errors("decision"):
+                created = self._gate.reported.created if self._gate is not None else frozenset()
+                self._recorder.emit_pod_events(view, created, self._describe_replacement)
             with self._problems.step("status"):
                 self._problems.update_status()
                 self._warnings = self._status.list_problems()

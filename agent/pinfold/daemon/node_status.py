@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.checkpoints.store import detect_storage_problem
@@ -16,6 +16,7 @@ from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.observer import InputCollector
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.explain.rules.waiting import WaitingPods
+from pinfold.model.derived import reuse_equal_values
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.policies.managers import isolcpus_warning
 from pinfold.reconcile.observation import Observation
@@ -57,6 +58,7 @@ class NodeStatus:
             enforcement.threads,
             outputs.restart,
         )
+        self._late_starts: Mapping[str, tuple[str, ...]] = {}
         self._verifier = ContainerVerifier(enforcement)
         self._recovery_problem: Problem | None = None
         self.seen = Observation()  # the inputs of the last decision
@@ -115,6 +117,7 @@ class NodeStatus:
         self._waiting = self._waiting.follow(waiting)
         target = manager.snapshot.enforcement_target
         gate = self._inputs.gate
+        self._late_starts = reuse_equal_values(self._late_starts, self._late.containers_by_pod())
         view = NodeView(
             state=manager.state,
             managers=manager.managers,
@@ -131,7 +134,7 @@ class NodeStatus:
             misaligned=manager.misaligned,
             follows_pods=self.follows_pods,
             mispinned=self.mispinned,
-            late_starts=self._late.containers_by_pod(),
+            late_starts=self._late_starts,
             held=find_held_pods(manager.state, () if gate is None else gate.reported.held),
             verification=self._verifier.verification,
             limit_sharers={} if self._enforcement.hierarchy is None else target.limit_sharers,

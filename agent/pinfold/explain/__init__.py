@@ -10,6 +10,7 @@ own process.
 | to change | edit |
 | --- | --- |
 | the notes and warnings about a manifest | rules/dry_run.py; the checks of `--lint` are in pods/lint/ |
+| a finding about an admitted pod, here and in the status, the annotation and the Events | rules/findings.py |
 | the advice for a rejected pod | rules/advice.py |
 | the smaller request that would fit, or the amounts by NUMA node | rules/derivation.py |
 | the advice for a resize that waits | rules/resize_remedies.py |

@@ -6,6 +6,7 @@ from typing import Any
 
 from pinfold.checkpoints.formats import state as state_format
 from pinfold.explain.rules.snapshot import NodeSnapshot
+from pinfold.explain.rules.suspension import RELEASED
 from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_pod
 from pinfold.reconcile.decision_log import records
 from pinfold.reconcile.decision_log.node import JSONObject, decode_machine, decode_node
@@ -21,6 +22,7 @@ def encode_snapshot(node: NodeSnapshot) -> dict[str, Any]:
         "hugepages": records.encode_hugepages(node.hugepages),
         "paused": node.is_paused,
         "standalone": node.is_standalone,
+        "released": node.suspension is RELEASED,
         "queueLabel": node.queue_label,
         "rejected": [[encode_stored_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
         "releasable": node.releasable,
@@ -38,6 +40,7 @@ def decode_snapshot(fields: JSONObject) -> NodeSnapshot:
         hugepages=records.decode_hugepages(fields["hugepages"]),
         is_paused=fields["paused"],
         is_standalone=fields["standalone"],
+        suspension=RELEASED if fields["released"] else None,
         devices=records.decode_node_devices(fields["devices"]),
         queue_label=fields["queueLabel"],
         rejected=tuple(RejectedPod(decode_stored_pod(pod), *why) for pod, *why in fields["rejected"]),

@@ -9,28 +9,6 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 INTERNAL = "internal"  # in place of a description: `pinfold status -o json` does not print the key
 
 Measure = Literal["lost", "others", "steal"]
-# the keys of a pod that hold a text, and are otherwise empty or absent
-PodNote = Literal[
-    "notApplied",
-    "waiting",
-    "unplaced",
-    "degraded",
-    "misaligned",
-    "startedUnpinned",
-    "unbalanced",
-    "notPinned",
-    "unverified",
-    "canExceedLimit",
-    "unmetPreferences",
-    "memoryNotPinned",
-    "resizeMessage",
-    "resizeHint",
-    "degradedReason",
-    "cpuPreferences",
-    "splitInMemoryGroup",
-    "loweredQuotas",
-    "whyShared",
-]
 
 
 class ProblemEntry(TypedDict):
@@ -150,20 +128,55 @@ class IdleCPUsField(TypedDict, total=False):
     idleCpus: Annotated[str, "The SMT siblings that are allocated to it and kept idle."]
 
 
-class PreferenceFields(TypedDict, total=False):
-    """The fields of a pod with CPU preferences."""
+class PreferencesField(TypedDict, total=False):
+    """The field of a pod with CPU preferences."""
 
     cpuPreferences: Annotated[
         str, "The [CPU preferences](../guides/cpus.md#choose-which-cpus-a-workload-gets) that it was granted."
     ]
-    unmetPreferences: Annotated[str, "Which preferences are not met, and why."]
 
 
-class SharingFields(TypedDict):
-    """Why a pod has no exclusive CPUs."""
+class FindingEntry(TypedDict):
+    """Something that is wrong with a pod, or worth a note."""
 
-    notPinned: Annotated[str, "Why it is not pinned, although a new pod like it would be."]
+    kind: Annotated[str, "A name for programs, such as `unplaced`. Later versions can add kinds."]
+    label: Annotated[str, "A few words for people, as in the table of [marks](../guides/troubleshooting.md#marks)."]
+    severity: Annotated[str, "`error`, `warning` or `note`."]
+    message: Annotated[str, "What was found."]
+    remedy: Annotated[str, "What to do. Empty if nothing is known, or if the message says it."]
+
+
+class FindingFields(TypedDict):
+    """The keys that repeat the text of one finding. A new kind of finding needs none."""
+
+    resizeMessage: Annotated[str, "Why the resize is not applied."]
+    resizeHint: Annotated[str, "What would let the resize proceed."]
+    unplaced: Annotated[str, "Why it has none of the exclusive resources that it requested."]
+    degraded: Annotated[str, "Why its allocation does not match its size or policy."]
+    degradedReason: Annotated[str, "A machine-readable reason for `degraded`."]
+    misaligned: Annotated[str, "Why its devices are not aligned with its CPUs."]
+    unbalanced: Annotated[str, "Why the kernel does not balance its threads across its CPUs."]
+    canExceedLimit: Annotated[str, "Why it can use more CPU time than its limit."]
+    startedUnpinned: Annotated[str, "Which containers started before they were pinned."]
+    notApplied: Annotated[str, "Why the kernel does not enforce its allocation."]
+    unverified: Annotated[str, "Why its allocation cannot be verified."]
+    notPinned: Annotated[str, "Why it is not pinned, although the node's policies would pin it."]
     whyShared: Annotated[str, "Why it does not qualify for the exclusive CPUs that it appears to request."]
+
+
+class OptionalFindingFields(TypedDict, total=False):
+    """The same, for the keys that a pod has only if they apply."""
+
+    waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
+    unmetPreferences: Annotated[str, "Which preferences are not met, and why."]
+    memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
+    splitInMemoryGroup: Annotated[
+        str, "How its [CPUs are split](../guides/memory.md#pods-that-need-several-numa-nodes)."
+    ]
+    loweredQuotas: Annotated[
+        str,
+        "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md#are-pinned-containers-throttled).",
+    ]
 
 
 class Measurement(TypedDict):
@@ -207,24 +220,15 @@ class ContainerEntry(CoreTypesField, IdleCPUsField):
 class OptionalPodFields(TypedDict, total=False):
     """The fields that a pod has only if they apply."""
 
-    waiting: Annotated[str, "Why its containers are kept from starting. They do not run on their `cpus` meanwhile."]
     claimedDevices: Annotated[
         list[ClaimedDeviceEntry], "The devices of its [claims](../guides/gpus.md#resource-claims-dra)."
     ]
     unit: Annotated[str, "The service of a [pin](../guides/systemd.md)."]
     workloadState: Annotated[str, "`running`, `stopped` or `failed`, for a pin whose cgroups can be read."]
-    memoryNotPinned: Annotated[str, "Why it has no pinned memory although the policy is `Static`, and how to get that."]
-    splitInMemoryGroup: Annotated[
-        str, "How its [CPUs are split](../guides/memory.md#pods-that-need-several-numa-nodes)."
-    ]
-    loweredQuotas: Annotated[
-        str,
-        "The lowered quotas of a pod that [shares its CPU limit](../guides/pod-level.md#are-pinned-containers-throttled).",
-    ]
     readings: Annotated[dict[str, InterferenceEntry], INTERNAL]  # see `attach_measurements_to_pods`
 
 
-class PodEntry(PodIdentity, CoreTypesField, PreferenceFields, SharingFields, OptionalPodFields):
+class PodEntry(PodIdentity, CoreTypesField, PreferencesField, FindingFields, OptionalFindingFields, OptionalPodFields):
     """An admitted pod."""
 
     qos: Annotated[str, "The QoS class."]
@@ -233,19 +237,11 @@ class PodEntry(PodIdentity, CoreTypesField, PreferenceFields, SharingFields, Opt
     cpus: Annotated[str | None, "The CPUs of its pod-level allocation, or `null`."]
     memory: Annotated[list[BlockEntry], "The memory of its pod-level allocation."]
     resize: Annotated[str, "The state of its resize, as `resize.state` in the occupancy report."]
-    resizeMessage: Annotated[str, "Why the resize is not applied."]
-    resizeHint: Annotated[str, "What would let the resize proceed."]
     conditions: Annotated[list[ConditionEntry], "Its resize conditions."]
     reservation: Annotated[ReservationEntry | None, "What is set aside while it waits for resources, or `null`."]
-    unplaced: Annotated[str, "Why it has none of the exclusive resources that it requested."]
-    degraded: Annotated[str, "Why its allocation does not match its size or policy."]
-    degradedReason: Annotated[str, "A machine-readable reason for `degraded`."]
-    misaligned: Annotated[str, "Why its devices are not aligned with its CPUs."]
-    unbalanced: Annotated[str, "Why the kernel does not balance its threads across its CPUs."]
-    canExceedLimit: Annotated[str, "Why it can use more CPU time than its limit."]
-    startedUnpinned: Annotated[str, "Which containers started before they were pinned."]
-    notApplied: Annotated[str, "Why the kernel does not enforce its allocation."]
-    unverified: Annotated[str, "Why its allocation cannot be verified."]
+    findings: Annotated[
+        list[FindingEntry], "What is wrong with it, most important first. Other keys repeat some texts."
+    ]
     containers: Annotated[list[ContainerEntry], "Its containers."]
 
 
@@ -378,6 +374,11 @@ def get_idle_state(pod: PodEntry) -> str:
     return "" if state == "running" else state
 
 
-def get_note(pod: PodEntry, key: PodNote) -> str:
-    """Return a text of a pod, or "" if it has none. Unlike the key of `get`, mypy checks this one."""
-    return pod.get(key, "")
+def list_marks(pod: PodEntry) -> list[FindingEntry]:
+    """Return a pod's errors and warnings."""
+    return [finding for finding in pod["findings"] if finding["severity"] != "note"]
+
+
+def describe_finding(finding: FindingEntry) -> str:
+    """Return a finding's message with its remedy."""
+    return "; ".join(filter(None, (finding["message"], finding["remedy"])))

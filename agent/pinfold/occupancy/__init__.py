@@ -19,6 +19,7 @@ Start in rules/values.py for the content of a report, and in rules/report.py for
 | what a pod is charged during a resize | policies/pods/charge.py, which admission uses too |
 | what a pod holds in each zone, or what a zone has free | rules/report.py |
 | when a pod has less than it was granted | rules/shortage.py |
+| the reason in a pod's status annotation | explain/rules/findings.py; annotations/publish.py selects the state |
 | a field of the report | rules/values.py, rules/report.py, formats/report.py, release/reference/report_schema.py |
 | the NodeResourceTopology object | formats/node_resource_topology.py |
 | when a write to Kubernetes is made or retried | delivery/kubernetes.py |

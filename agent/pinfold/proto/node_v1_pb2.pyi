@@ -602,6 +602,7 @@ class Pod(_message.Message):
     CONTAINERS_FIELD_NUMBER: _builtins.int
     HINT_FIELD_NUMBER: _builtins.int
     MISALIGNED_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     uid: _builtins.str
     """The pod's UID."""
     namespace: _builtins.str
@@ -636,6 +637,12 @@ class Pod(_message.Message):
     def hint(self) -> Global___Hint:
         """The pod's topology hint, if the Topology Manager scope is `pod`."""
 
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """What is wrong with the pod, most important first. These are the findings of `pinfold status`, without the advice that
+        takes trial admissions; `Explain` has that.
+        """
+
     def __init__(
         self,
         *,
@@ -653,14 +660,53 @@ class Pod(_message.Message):
         containers: _abc.Iterable[Global___Container] | None = ...,
         hint: Global___Hint | None = ...,
         misaligned: _builtins.str = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hint", b"hint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers", "cpus", b"cpus", "degraded", b"degraded", "hint", b"hint", "memory", b"memory", "misaligned", b"misaligned", "name", b"name", "namespace", b"namespace", "phase", b"phase", "qos", b"qos", "resize", b"resize", "resize_message", b"resize_message", "uid", b"uid", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers", "cpus", b"cpus", "degraded", b"degraded", "findings", b"findings", "hint", b"hint", "memory", b"memory", "misaligned", b"misaligned", "name", b"name", "namespace", b"namespace", "phase", b"phase", "qos", b"qos", "resize", b"resize", "resize_message", b"resize_message", "uid", b"uid", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Pod: _TypeAlias = Pod  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """Something that is wrong with a pod, or worth a note."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """A name for programs, such as "unplaced". Later versions can add kinds."""
+    label: _builtins.str
+    """A few words for people, such as "not load-balanced"."""
+    severity: _builtins.str
+    """"error", "warning" or "note"."""
+    message: _builtins.str
+    """What was found."""
+    remedy: _builtins.str
+    """What to do. Empty if nothing is known, or if the message says it."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        label: _builtins.str = ...,
+        severity: _builtins.str = ...,
+        message: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "label", b"label", "message", b"message", "remedy", b"remedy", "severity", b"severity"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class Container(_message.Message):

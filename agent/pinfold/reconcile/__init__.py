@@ -50,6 +50,6 @@ Pod a terminates, and the list has b and c:
 | which edits of a manifest are rejected | manifest_edits.py; for a pin, pin_changes.py |
 | whose eviction timer runs | eviction_timers.py; explain/ decides on the eviction |
 | which running pods are adopted without a state | adoption.py |
-| the text of a Kubernetes Event | events.py, resize_events.py |
+| the text of a Kubernetes Event | events.py, resize_events.py; explain/rules/findings.py for one about a lasting condition |
 | what `pinfold replay` gets to know about a decision | decision_log/ |
 """

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,7 +28,6 @@ from pinfold.daemon.loop import Daemon
 from pinfold.daemon.observe.devices import any_pod_awaits_devices, list_awaited_resources
 from pinfold.daemon.publish.reporter import build_node_identity
 from pinfold.model.problems import Problem
-from pinfold.occupancy.rules.shortage import find_shortages
 from pinfold.parts.device_plugin.feature import TokenAdvertiser
 from pinfold.podresources.server import PodResourcesServer
 from pinfold.reconcile.devices.assigned import requested_tokens
@@ -202,27 +202,15 @@ class AgentServers:
         """Return the current node data from which the Prometheus gauges are computed."""
         from pinfold.status.metrics import NodeMetricsInput
 
-        _, view = self.views.read()
-        return NodeMetricsInput(
-            view.marked_state,
-            view.managers.machine,
-            self._health_checks.is_ready(),
-            self._source_health(daemon),
-            rejected=len(view.rejected),
-            mispinned=view.mispinned,
-            missing_memory=view.missing_memory,
+        return replace(
+            NodeMetricsInput.of(self.views.read()[1]),
+            ready=self._health_checks.is_ready(),
+            sources=self._source_health(daemon),
             watchers=service.watcher_count if service is not None else 0,
-            misaligned=len(view.misaligned),
             nri_enabled=self._gate is not None,
             nri_connected=self._gate is not None and self._gate.is_connected,
             has_startup_taint=self._has_startup_taint(),
-            started_unpinned=sum(map(len, view.late_starts.values())),
-            verification=view.verification,
-            paused=view.paused,
-            released=view.released,
             interference=daemon.interference(),
-            problems=view.list_problems(),
-            shortages=find_shortages(view.managers, view.state).values(),
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:

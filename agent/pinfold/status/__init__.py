@@ -7,7 +7,9 @@ Start in node_view.py. formats/ encodes a view as JSON or gRPC messages, and dis
 
 | to change | edit |
 | --- | --- |
-| a field of the status | model/status_keys.py and formats/status_json.py; formats/node_messages.py for gRPC |
+| what is wrong with a pod, in every output | explain/rules/findings.py |
+| what a released or observe-only node shows | daemon/publish/published_state.py |
+| another field of the status | model/status_keys.py and formats/status_json.py; formats/node_messages.py for gRPC |
 | the text of `pinfold status` | commands/status.py |
 | the status page | display/page/; page_routes.py serves it |
 | a gauge | metrics.py |

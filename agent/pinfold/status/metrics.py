@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Self
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -31,7 +32,7 @@ from pinfold.model.cpuset import CPUSet, format_list, union
 from pinfold.model.pod import ContainerKind
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import PodPhase, ResizeState, State
-from pinfold.occupancy.rules.shortage import REASONS
+from pinfold.occupancy.rules.shortage import REASONS, find_shortages
 from pinfold.occupancy.rules.values import PodShortage
 from pinfold.podresources.server import PodResourcesCallLabels
 from pinfold.policies.memorymanager.missing_memory import Pool
@@ -39,6 +40,9 @@ from pinfold.status.series import Counters, Histogram, LabelValues, MetricDefini
 from pinfold.support.servers.health import SourceHealth
 from pinfold.support.servers.routes import Request, Response, Route
 from pinfold.topology.machine import Machine
+
+if TYPE_CHECKING:
+    from pinfold.status.node_view import NodeView
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -49,7 +53,7 @@ Labels = Mapping[str, str]
 class NodeMetricsInput:
     """A snapshot of the node from which the gauges are computed."""
 
-    state: State  # the state in effect
+    state: State  # the published state
     machine: Machine
     ready: bool
     sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # pod and device sources, by name
@@ -68,6 +72,25 @@ class NodeMetricsInput:
     has_startup_taint: bool = False
     problems: Sequence[Problem] = ()  # those of `pinfold status`
     shortages: Collection[PodShortage] = ()
+
+    @classmethod
+    def of(cls, view: NodeView) -> Self:
+        """Return what a published view says. It knows nothing about the agent's connections, or about interference."""
+        return cls(
+            view.marked_state,
+            view.managers.machine,
+            view.ready,
+            rejected=len(view.rejected),
+            mispinned=view.mispinned,
+            missing_memory=view.missing_memory,
+            misaligned=len(view.misaligned),
+            started_unpinned=sum(map(len, view.late_starts.values())),
+            verification=view.verification,
+            paused=view.paused,
+            released=view.released,
+            problems=view.list_problems(),
+            shortages=find_shortages(view.managers, view.state).values(),
+        )
 
 
 def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
@@ -278,12 +301,11 @@ _INTERFERENCE_HELP = {
 def _interference_metrics(snapshot: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
     """Yield the interference metrics of running containers and pods with exclusive CPUs. Unknown values are omitted."""
     owners: dict[tuple[tuple[str, str], ...], InterferenceReading] = {}  # keyed by label set, which must be unique
-    if not snapshot.released:
-        for pod, name, reading in snapshot.interference.iter_readings(snapshot.state, snapshot.verification):
-            labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
-            if pod_names:  # Prometheus uses `namespace`, `pod` and `container` for the agent's own pod
-                labels |= {"pod_namespace": pod.namespace, "pod_name": pod.name, "container_name": name}
-            owners[tuple(labels.items())] = reading
+    for pod, name, reading in snapshot.interference.iter_readings(snapshot.state, snapshot.verification):
+        labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
+        if pod_names:  # Prometheus uses `namespace`, `pod` and `container` for the agent's own pod
+            labels |= {"pod_namespace": pod.namespace, "pod_name": pod.name, "container_name": name}
+        owners[tuple(labels.items())] = reading
     for index, measure in enumerate(InterferenceMeasures._fields):
         totals = [(dict(key), total) for key, each in owners.items() if (total := each.totals[index]) is not None]
         yield build_counter_family(f"pinfold_interference_{measure}_seconds_total", _INTERFERENCE_HELP[measure], totals)

@@ -31,7 +31,8 @@ from grpc_reflection.v1alpha import reflection
 from pinfold import __version__
 from pinfold.errors import AgentError
 from pinfold.explain.display.explanation import Explanation, explain_each, with_warnings
-from pinfold.model.state import Grants, PodRecord
+from pinfold.explain.rules.findings import list_findings
+from pinfold.model.derived import IncrementalCache
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.occupancy.rules.values import Occupancy
@@ -62,14 +63,6 @@ class _BufferedChange:
     event: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class _CachedPod:
-    """A cached pod message, with the inputs that it was built from."""
-
-    sources: tuple[object, ...]
-    message: v1.Pod
-
-
 class NodeFeed:
     """A feed of node changes for watchers. Not thread-safe. Call `set_view` before any other method.
 
@@ -82,7 +75,8 @@ class NodeFeed:
         self._name = name
         self._changes: deque[_BufferedChange] = deque(maxlen=KEPT_CHANGES)
         self._bytes = 0  # total size of the retained events
-        self._pods: dict[str, _CachedPod] = {}
+        self._messages: IncrementalCache[str, v1.Pod] = IncrementalCache()
+        self._pods: Mapping[str, v1.Pod] = {}
         self._node = v1.NodeState()
         self._position = v1.Position()
         self._whole: tuple[int, v1.State] | None = None
@@ -102,13 +96,11 @@ class NodeFeed:
         if view is None:
             return
         before = self._pods
-        self._pods = _build_pod_messages(view, before)
+        self._pods = self._build_pod_messages(view)
         status = view.status(pods=False)
         self._node = node_message(status, self._name, view.state.boot_id, __version__)
         self._position = position_message(view.state)
-        changed = [
-            cached.message for uid, cached in self._pods.items() if not _is_same_message(before.get(uid), cached)
-        ]
+        changed = [message for uid, message in self._pods.items() if before.get(uid) is not message]
         moved = list(before) != list(self._pods)
         event = v1.WatchEvent(
             kind=v1.WatchEvent.CHANGE,
@@ -118,6 +110,20 @@ class NodeFeed:
         )
         self._number += 1
         self._buffer_change(_BufferedChange(self._number, self.position, event.SerializeToString()))
+
+    def _build_pod_messages(self, view: NodeView) -> Mapping[str, v1.Pod]:
+        """Return the message of every pod. One that has not changed is the same object as before."""
+        state, managers = view.external_state, view.managers
+
+        def build(uid: str) -> v1.Pod:
+            record = state.pods[uid]
+            findings = list_findings(managers, state.grants, record, view)
+            verdicts = view.verification.verdicts_for_pod(record.pod)
+            message = pod_message(record, state.grants, managers.gates, findings, verdicts)
+            return self._pods[uid] if self._pods.get(uid) == message else message
+
+        context = managers, view.suspension, view.verification.disabled
+        return self._messages.update(build, *view.list_inputs(state), context=context)
 
     def _buffer_change(self, change: _BufferedChange) -> None:
         """Append a change, and drop the oldest ones if the count or size limit is exceeded."""
@@ -143,7 +149,7 @@ class NodeFeed:
         """Return the node's current state, including all pods."""
         self._build_pending_event()
         if self._whole is None or self._whole[0] != self.sequence_number:
-            pods = [cached.message for cached in self._pods.values()]
+            pods = self._pods.values()
             self._whole = (self.sequence_number, v1.State(position=self._position, node=self._node, pods=pods))
         return self._whole[1]
 
@@ -158,7 +164,9 @@ class NodeFeed:
         Return None if that change is not in the buffer.
         """
         self._build_pending_event()
-        return next((change.number for change in self._changes if change.position == position), None)
+        number = next((change.number for change in self._changes if change.position == position), None)
+        # An earlier agent may have shown other pods at this position, as before a release. The first change has them all.
+        return 0 if number == 1 else number
 
     def next_change_after(self, sequence_number: int) -> _BufferedChange | None:
         """Return the change that follows `sequence_number`; None if that change was dropped from the buffer.
@@ -179,35 +187,6 @@ class NodeFeed:
         except TimeoutError:
             return False
         return True
-
-
-def _is_same_message(previous: _CachedPod | None, current: _CachedPod) -> bool:
-    return previous is not None and previous.message is current.message
-
-
-def _build_pod_messages(view: NodeView, cache: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
-    """Return the protobuf message of every pod, reusing the cached messages of unchanged pods."""
-    pods: dict[str, _CachedPod] = {}
-    state, gates = view.marked_state.without_deleted_pods(), view.managers.gates
-    for uid, record in state.pods.items():
-        misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.verdicts_for_pod(record.pod)
-        sources = (*_pod_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)
-        cached = cache.get(uid)
-        if cached is None or cached.sources != sources:
-            message = pod_message(record, state.grants, gates, misaligned_devices, verdicts)
-            cached = (
-                _CachedPod(sources, message)
-                if cached is None or cached.message != message
-                else _CachedPod(sources, cached.message)
-            )
-        pods[uid] = cached
-    return pods
-
-
-def _pod_message_inputs(uid: str, record: PodRecord, grants: Grants) -> tuple[object, ...]:
-    cpu, memory = grants.cpu, grants.memory
-    entries = (cpu.entries.get(uid), cpu.pod_entries.get(uid), memory.entries.get(uid), memory.pod_entries.get(uid))
-    return (record, *entries)
 
 
 KEPT_REPORTS = 32  # a full report of 250 pods uses about 400 kB of memory
@@ -344,7 +323,7 @@ class NodeService:
             self._server = None
 
     def _on_new_view(self, view: NodeView) -> None:
-        self._feed.set_view(view.with_preview)
+        self._feed.set_view(view)
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if view.ready else serving.NOT_SERVING
         self._tasks = [asyncio.ensure_future(self._health.set(name, status)) for name in ("", SERVICE)]

@@ -6,7 +6,7 @@ The reconcile loop publishes a new view after every change. Any thread may read 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.explain.rules.snapshot import NodeSnapshot
+from pinfold.explain.rules.suspension import without_allocations
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.eviction import Eviction, StopEffect
 from pinfold.model.occupancy import BoundPod, PendingPod
@@ -33,11 +34,9 @@ from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.memorymanager.missing_memory import Pool
 from pinfold.policies.memorymanager.widened import add_marks
 from pinfold.policies.node_fit import NodeCapacity
-from pinfold.policies.pods.cpu_limits import describe_lowered_limits
-from pinfold.reconcile.devices.assigned import alignment_notes
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import LocalWait
-from pinfold.status.formats.status_json import AgentCondition, Measurements, PodFacts, encode_status
+from pinfold.status.formats.status_json import encode_status
 from pinfold.support.process.query_work import pause_or_stop
 
 
@@ -45,7 +44,7 @@ from pinfold.support.process.query_work import pause_or_stop
 class NodeView(AgentRuntimeStatus):
     """An immutable snapshot of the node: the source of `pinfold status`, the status page, metrics and annotations."""
 
-    state: State
+    state: State  # only what is in force; see `pinfold.daemon.publish.published_state`
     managers: Managers
     capacity: NodeCapacity
     rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # by "namespace/name"
@@ -59,7 +58,6 @@ class NodeView(AgentRuntimeStatus):
     describe_eviction: Callable[[str], str] = field(default=lambda uid: "", compare=False)
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
-    limit_sharers: Collection[str] = ()  # the UIDs of the pods whose shared containers get the rest of their CPU limit
     follows_pods: bool = True  # False if `state` may have pods that have ended
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
@@ -68,7 +66,8 @@ class NodeView(AgentRuntimeStatus):
     read_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the kernel's counts change without a new view
     has_manifests: bool = True  # whether the agent reads a manifest directory
     root: Path = Path("/")  # contains the sys/ in which devices are looked up
-    preview: NodeView | None = field(default=None, compare=False)  # see `pinfold.daemon.publish.preview`
+    saved: State | None = field(default=None, compare=False)  # the agent's own state, if it is not `state`
+    preview: NodeView | None = field(default=None, compare=False)  # if the agent only observes
 
     @property
     def with_preview(self) -> NodeView:
@@ -81,8 +80,8 @@ class NodeView(AgentRuntimeStatus):
         return self.rejected if self.waiting is None else self.waiting.advised
 
     @property
-    def published_state(self) -> State:
-        """The state for reports and annotations. Only the node's own `status` and `explain` show force-deleted pods."""
+    def external_state(self) -> State:
+        """The state for other programs. Only the node's own `status` and `explain` show force-deleted pods."""
         return self.state.without_deleted_pods()
 
     @property
@@ -110,20 +109,17 @@ class NodeView(AgentRuntimeStatus):
         resize_hints: Mapping[str, str] = {}
         if pods and self.waiting is not None:
             state, rejected, resize_hints = self.waiting.advised_state, self.waiting.advised, self.waiting.resize_hints
-        agent = AgentCondition(
-            ready=self.ready, paused=self.paused, released=self.released, problems=self.list_problems()
-        )
-        facts = PodFacts(
-            rejected=rejected,
-            misaligned=self.misaligned,
-            late_starts=self.late_starts,
-            held=self.held,
-            devices=self.devices,
+            if self.suspension is not None:  # the advice is for the saved state
+                state = without_allocations(self.managers, state)
+        status = encode_status(
+            state,
+            self.managers,
+            replace(self, problems=self.list_problems()),
+            rejected.values(),
             resize_hints=resize_hints,
-            limit_sharers=self.limit_sharers,
+            interference=interference or NodeInterference(),
+            pods=pods,
         )
-        measured = Measurements(verification=self.verification, interference=interference or NodeInterference())
-        status = encode_status(add_marks(state, self.widened), self.managers, agent, facts, measured, pods=pods)
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 
     def take_snapshot(self, *, asks_queues: bool = True) -> NodeSnapshot:
@@ -137,7 +133,8 @@ class NodeView(AgentRuntimeStatus):
         return NodeSnapshot(
             managers=replace(self.managers, before_trial=pause_or_stop),  # a search ends when its client has gone
             capacity=self.capacity,
-            state=self.state,
+            state=self.saved or self.state,
+            suspension=self.suspension,
             hugepages=hugepages,
             is_paused=self.paused,
             is_standalone=self.has_manifests or not self.capacity.has_kubelet,
@@ -152,23 +149,13 @@ class NodeView(AgentRuntimeStatus):
     def explain(self, pod: Pod) -> Explanation:
         """Explain why a pod was admitted or rejected."""
         notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
-        misaligned = alignment_notes(self.misaligned, pod)
         name = pod.namespaced_name
         warnings = [problem for problem in select_for_pods(self.problems, [name]) if problem not in notes]
-        if pod.uid in self.limit_sharers:
-            exclusive = self.state.grants.cpu.entries[pod.uid]
-            if lowered := describe_lowered_limits(self.state.pods[pod.uid].pod, exclusive):
-                notes += (f"CPU quotas are lowered, to share the pod's limit: {lowered}",)
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         node = self.take_snapshot(asks_queues=pod.uid not in self.state.pods or name in self.rejected)
-        state = add_marks(self.state if self.waiting is None else self.waiting.shown_state, self.widened)
-        found = explain(
-            replace(node, state=state),
-            pod,
-            enforcement=(*notes, *misaligned, *stops),
-            is_held=pod.uid in self.held,
-            rejection=self.rejected.get(name),
-        )
+        if self.waiting is not None:
+            node = replace(node, state=self.waiting.shown_state)
+        found = explain(node, pod, facts=self, enforcement=(*notes, *stops), rejection=self.rejected.get(name))
         return with_queue_history(
             with_note(with_warnings(found, warnings), self.describe_eviction(pod.uid)),
             self.rejected.get(name),
@@ -180,7 +167,7 @@ class NodeView(AgentRuntimeStatus):
     ) -> Occupancy:
         """Build the occupancy report for this snapshot of the node."""
         report = maker.report(
-            self.published_state,
+            self.external_state,
             self.managers,
             self.capacity,
             now_seconds,

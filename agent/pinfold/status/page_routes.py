@@ -94,7 +94,7 @@ class StatusPage:
 
 
 def _render_page_body(view: NodeView, machine: Topology, interference: NodeInterference) -> str:
-    owners = cpu_owners(view.state, view.managers)
+    owners = cpu_owners(view.state, view.managers, view.suspension)
     return render_body(
         PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state), view.state.pods)
     )

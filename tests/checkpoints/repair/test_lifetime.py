@@ -15,13 +15,14 @@ from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodProblem, nodes_of
+from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.podresources.values import PassedDevices
 from pinfold.podresources.view import PodResourcesViewBuilder
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import ManagerConfig, policy_in_force, start
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.resize_reservations import effective_reservations
-from pinfold.status.formats.status_json import AgentCondition, encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import GIB, machine, named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
 from tests.harness.state_managers import reconcile, rules, started
@@ -221,7 +222,7 @@ def test_container_gets_its_slice_only_if_the_present_allocation_has_room(node, 
     node.run(with_budget("cpu=4 memory=4Gi", guaranteed("1500m")), pod("job", 3))
     node.run(with_budget("cpu=5 memory=4Gi", guaranteed(cpus)))
     assert node.served("db") == {"app": (own, 1), "log": ("", 0)}
-    status = encode_status(node.state, node.managers, AgentCondition(ready=True))
+    status = encode_status(node.state, node.managers, AgentRuntimeStatus())
     assert status["pods"][0]["containers"][0]["isolation"] == isolation
 
 

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from pinfold.daemon.publish.pod_events import PodEvents
 from pinfold.daemon.publish.reporter import Reporter
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.occupancy.annotations.publish import StatusBuilder
 from pinfold.occupancy.rules.report import NodeIdentity
-from pinfold.reconcile.events import PodEvents
-from pinfold.status.node_service import _build_pod_messages
+from pinfold.status.node_service import NodeFeed
 from pinfold.status.series import Counters
 from pinfold.tools.migration.running_node import list_running_pods
 from tests.daemon.enforce.memory_node import POD_SCOPE, STATIC, mems, run, size
@@ -81,7 +81,7 @@ def test_kubernetes_and_queues_do_not_hear_of_a_released_pod(node):
         iterate(node)
         node.delete_by_force("old")
         assert node.manager.state.pods["old"].degraded is not None
-        events = PodEvents(node.manager.state)
+        events = PodEvents(node.manager.managers, node.manager.state)
         run(node, "new", app=5000)
         iterate(node)
         assert node.names() == ["new", "old.deleted-old", "other"]
@@ -94,7 +94,7 @@ def test_kubernetes_and_queues_do_not_hear_of_a_released_pod(node):
         found = {
             "report": sorted(report.pods),
             "annotations": sorted(report.status.pods),
-            "events": [event.reason for event in events.update(node.manager.state)],
+            "events": [event.reason for event in events.update(node.manager.managers, node.manager.state)],
             "is in PodResources": "old.deleted" in repr(publisher.answers),
         }
         assert "other" in repr(publisher.answers)
@@ -174,7 +174,8 @@ def test_deleted_pod_that_loses_its_cpus_gets_its_limit_back(node, is_restarted)
     with node.agent(resync_seconds=3600):
         assert (node.names(), read_quotas()) == (["old", "old.deleted-old"], ["100000", "100000"])
         assert node.status()["problems"] == []
-        view = node.daemon._outputs.publisher.snapshots.read()[1]
-        assert list(_build_pod_messages(view, {})) == ["new"]
+        feed = NodeFeed("n1")
+        feed.set_view(node.daemon._outputs.publisher.snapshots.read()[1])
+        assert [pod.uid for pod in feed.full_state().pods] == ["new"]
         node.stop(old)
         assert node.names() == ["old"]

@@ -71,7 +71,7 @@ def test_container_without_cgroup_is_shown_as_not_applied_in_every_view(node, ca
         state.pods["db"],
         state.grants,
         FeatureGates(),
-        None,
+        {},
         {"main": ContainerVerdict(EnforcementStatus.NOT_APPLIED, "why")},
     )
     assert (message.containers[0].enforcement, message.containers[0].enforcement_reason) == ("not applied", "why")

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from pinfold.enforcement.rules.interference import InterferenceMeasures, InterferenceReading
+from pinfold.explain.rules.findings import FindingKind, Severity
 from pinfold.model.cpuset import CPUSet
 from pinfold.status.display.interference import render_finding
-from pinfold.status.display.page.elements import PAGE_MARKS
 from pinfold.status.formats.interference import encode_measurement
 from tests.docs.local_guides import UNTIL_ADMITTED, WITHOUT_INSTALLED_AGENT, Reader, local_blocks
 from tests.docs.pages import ROOT, fenced, literals
@@ -71,7 +71,8 @@ def test_quoted_message_follows_the_template_in_the_source(module: str, words: s
 
 def test_table_of_marks_has_every_mark() -> None:
     table = PAGE.read_text(encoding="utf-8").partition("\n## Marks\n")[2].partition("\n## ")[0]
-    assert [mark for mark in PAGE_MARKS.values() if f"\n| `{mark}` |" not in table] == []
+    marks = [kind.label for kind in FindingKind if kind.severity is not Severity.NOTE]
+    assert [mark for mark in marks if f"\n| `{mark}` |" not in table] == []
 
 
 def test_drop_in_for_debug_messages_repeats_the_command_of_the_unit() -> None:

@@ -15,6 +15,7 @@ from pinfold.model.cgroup_settings import NO_LIMIT
 from pinfold.model.pod import Pod
 from pinfold.model.quantity import Quantity
 from pinfold.model.state import EMPTY_STATE, Grants, PodRecord
+from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.pods.formats.manifests import apply_defaults
 from pinfold.pods.formats.pods import decode_pod
 from pinfold.pods.lint.resources import EXCEEDS_POD_LIMIT, lint_pod
@@ -22,7 +23,7 @@ from pinfold.policies.allocation.scopes import admit
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.pods.validation import validate_pod
-from pinfold.status.formats.status_json import AgentCondition, encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.policies.nodes import machine, managers
 from tests.twin.allowances import (
     UNLIMITED,
@@ -99,7 +100,7 @@ class Case:
 
     def status(self):
         state = replace(EMPTY_STATE, grants=self.grants, pods={UID: PodRecord(self.pod)})
-        return encode_status(state, self.node, AgentCondition(ready=True))["pods"][0]
+        return encode_status(state, self.node, AgentRuntimeStatus())["pods"][0]
 
 
 def millis(quota_us, unchanged):

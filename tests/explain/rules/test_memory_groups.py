@@ -17,13 +17,14 @@ from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
-from pinfold.status.formats.status_json import AgentCondition, PodFacts, encode_status
+from pinfold.status.node_view import NodeView
 from tests.docs.pages import ROOT, marked
 from tests.harness.nodes import PODS_ON, named, node
 from tests.harness.pods import app, guaranteed, init
 from tests.harness.snapshots import snapshot_of
 from tests.policies.cpu_machines import regular
 from tests.reconcile.resizing import EXCLUSIVE
+from tests.status.views import released
 
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "hugepages-1Gi", "pods")})
 DB = named("db", guaranteed("28", "4Gi"))
@@ -65,10 +66,11 @@ class Host:
         held = self.state.grants.cpu.held_by(name).mask
         return [(held & mask).bit_count() for mask in self.managers.machine.topology.numa_masks.values()]
 
-    def status(self, *, released=False, devices=NO_DEVICES):
-        return encode_status(
-            self.state, self.managers, AgentCondition(ready=True, released=released), PodFacts(devices=devices)
-        )
+    def view(self, devices=NO_DEVICES):
+        return NodeView(state=self.state, managers=self.managers, capacity=ROOM, devices=devices)
+
+    def status(self, *, devices=NO_DEVICES):
+        return self.view(devices).status()
 
     def explain(self, pod, devices=NO_DEVICES):
         notes = explain(snapshot_of(self.managers, ROOM, self.state, devices=devices), pod).encoded["notes"]
@@ -97,7 +99,7 @@ def test_status_names_the_group_as_the_manual_shows_and_marks_nothing():
     host = with_group().add(DB)
     status = host.status()
     shown = (
-        f"default/db is {LABEL}its CPUs are on NUMA nodes 0-1, although 1 NUMA node could hold them; "
+        f"default/db {LABEL}its CPUs are on NUMA nodes 0-1, although 1 NUMA node could hold them; "
         "CPUs are aligned only with the whole memory group of NUMA nodes 0-1; "
         "the group lasts until all its pods have left, including default/web"
     )
@@ -105,7 +107,7 @@ def test_status_names_the_group_as_the_manual_shows_and_marks_nothing():
     assert host.count_cpus() == [22, 6]
     assert shown in format_node_status(status)
     assert not any(pod[mark] for pod in status["pods"] for mark in ("misaligned", "degraded", "unplaced"))
-    assert not any("splitInMemoryGroup" in pod for pod in host.status(released=True)["pods"])
+    assert not any("splitInMemoryGroup" in pod for pod in released(host.view()).status()["pods"])
 
 
 @pytest.mark.parametrize(

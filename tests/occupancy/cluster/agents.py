@@ -6,6 +6,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
+from pinfold.daemon.publish.published_state import ModeFilter
 from pinfold.daemon.publish.reporter import Reporter
 from pinfold.enforcement.rules.verification import APPLIED, CheckedPod, NodeVerification
 from pinfold.model.devices import NO_DEVICES, NodeDevices
@@ -61,6 +62,7 @@ class Worker:
         self.pods: dict[str, Pod] = {}
         self.reports: list[Occupancy] = []
         self.capacity = capacity(f"cpu={self.managers.machine.topology.num_cpus - 1} memory=100Gi")
+        self._filter = ModeFilter(observe_only=False)
         self._reporter = Reporter(
             NodeIdentity(name),
             (_Sink(self.reports),),
@@ -86,9 +88,8 @@ class Worker:
         verification = NodeVerification(applied, checked=checked)
         stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
         view = {"verification": verification, "report_stamp": stamp, "devices": self.devices, **view}
-        self._reporter.update(
-            NodeView(state=self.state, managers=self.managers, capacity=self.capacity, **view), (), 0.0
-        )
+        shown = NodeView(state=self.state, managers=self.managers, capacity=self.capacity, **view)
+        self._reporter.update(self._filter.filter_view(shown), (), 0.0)
 
     def topology(self, heartbeat: Heartbeat | None = None, *, status: bool = True) -> dict[str, Any]:
         """Return the NodeResourceTopology object.

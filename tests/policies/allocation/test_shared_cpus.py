@@ -10,9 +10,10 @@ from pinfold.enforcement.target import EnforcementTarget, compute_cgroup_intents
 from pinfold.explain.display.explanation import explain
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup
 from pinfold.model.cpuset import CPUSet
+from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.managers import policy_in_force
-from pinfold.status.formats.status_json import AgentCondition, encode_status
+from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import named
 from tests.harness.pods import app, init, sidecar
 from tests.harness.snapshots import snapshot_of
@@ -40,7 +41,7 @@ def find_cpusets(node, uid, name):
     cpus = intents.of(ContainerCgroup(uid, name)).settings.cpus
     assert cpus <= intents.of(PodCgroup(uid)).settings.cpus
     (status,) = (
-        pod for pod in encode_status(node.state, node.managers, AgentCondition(ready=True))["pods"] if pod["uid"] == uid
+        pod for pod in encode_status(node.state, node.managers, AgentRuntimeStatus())["pods"] if pod["uid"] == uid
     )
     explained = explain(snapshot_of(node.managers, capacity("cpu=8"), node.state), node.state.pods[uid].pod)
     shown = [each["cpus"] for pod in (status, explained.encoded) for each in pod["containers"] if each["name"] == name]

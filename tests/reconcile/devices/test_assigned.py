@@ -6,10 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from pinfold.daemon.publish.pod_events import PodEvents
+from pinfold.explain.rules.findings import PodFacts
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import Container, Pod
-from pinfold.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodPhase, State
+from pinfold.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodPhase, PodProblem, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.decide import decide
 from pinfold.reconcile.devices.assigned import (
@@ -19,7 +21,6 @@ from pinfold.reconcile.devices.assigned import (
     advance_waits,
     misaligned,
 )
-from pinfold.reconcile.events import PodEvents, device_events
 from pinfold.reconcile.observation import Decision, DecisionKind, Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, init
@@ -55,7 +56,7 @@ def test_a_pod_is_placed_once_its_devices_are_known() -> None:
     assert here.plan.state is before
     assert here.reconcile(reported_devices(1), pod_with_device(), now=102.0) == [DecisionKind.PLACED]
     assert here.cpus <= CPUSet.parse("8-15")
-    assert PodEvents(before).update(here.plan.state) == []
+    assert PodEvents(here.managers, before).update(here.managers, here.plan.state) == []
 
 
 @pytest.mark.parametrize(
@@ -167,7 +168,10 @@ def test_pod_stays_unplaced_if_device_numa_node_is_full() -> None:
     assert (unplaced.pod.uid, unplaced.reason, mark.reason) == ("a", "TopologyAffinityError", "TopologyAffinityError")
     assert mark.message == f"{unplaced.message} ({unplaced.hint})"
     running = {uid: replace(record, phase=PodPhase.RUNNING) for uid, record in here.plan.state.pods.items()}
-    assert [event.reason for event in PodEvents(first).update(replace(here.plan.state, pods=running))] == ["Unplaced"]
+    assert [
+        event.reason
+        for event in PodEvents(here.managers, first).update(here.managers, replace(here.plan.state, pods=running))
+    ] == ["Unplaced"]
     assert here.reconcile(reported_devices(1), pod_with_device()) == [DecisionKind.RELEASED, DecisionKind.PLACED]
 
 
@@ -183,11 +187,14 @@ def test_misaligned_devices_are_reported_without_moving_pod() -> None:
         f"container app has 1 {GPU} on NUMA node 1, but is allocated CPUs on NUMA node 0",
     )
     assert here.cpus == before
-    (event,) = device_events({}, here.plan.misaligned, here.plan.state)
+    events, facts = PodEvents(here.managers, here.plan.state), PodFacts(misaligned=here.plan.misaligned)
+    (event,) = events.update(here.managers, here.plan.state, facts)
     assert (event.reason, event.warning) == (DEVICES_ELSEWHERE, True)
-    (event,) = device_events(here.plan.misaligned, {}, here.plan.state)
+    unknown = PodFacts(misaligned={"a": PodProblem(DEVICES_UNKNOWN, "the kubelet does not answer")})
+    for later in (unknown, facts):
+        assert events.update(here.managers, here.plan.state, later) == []
+    (event,) = events.update(here.managers, here.plan.state)
     assert (event.reason, event.warning) == ("DevicesNear", False)
-    assert list(device_events(here.plan.misaligned, here.plan.misaligned, here.plan.state)) == []
 
 
 @pytest.mark.parametrize(
@@ -303,16 +310,16 @@ def test_restarted_agent_does_not_place_an_unplaced_pod_before_it_knows_the_devi
     here, pods = Node(), (named("big", guaranteed(8)), pod_with_device())
     here.reconcile(reported_devices(1), *pods)
     assert f"container app has 1 {GPU} on NUMA node 1" in here.plan.state.pods["a"].unplaced.message
-    events, started = PodEvents(State(EPOCH)), frozenset("a")
-    assert [each.reason for each in events.update(here.plan.state, started)] == ["Unplaced"]
+    events, started = PodEvents(here.managers, State(EPOCH)), frozenset("a")
+    assert [each.reason for each in events.update(here.managers, here.plan.state, created=started)] == ["Unplaced"]
 
     unknown = NodeDevices(answering=True, wait_seconds=5.0, error="no response yet")
     unknown = replace(unknown, wait_began=advance_waits({}, here.plan.state, unknown, (), 900.0, is_kubelet_down=False))
     seen = Observation([DesiredPod(pod, "kubelet") for pod in pods], now_seconds=900.0, devices=unknown)
     here.plan = decide(here.managers, CAPACITY, here.plan.state, seen, {}, retry=True)
-    assert (here.cpus, events.update(here.plan.state, started)) == (CPUSet(), [])
+    assert (here.cpus, events.update(here.managers, here.plan.state, created=started)) == (CPUSet(), [])
     here.reconcile(reported_devices(1), *pods, now=901.0)
-    assert (here.cpus, events.update(here.plan.state, started)) == (CPUSet(), [])
+    assert (here.cpus, events.update(here.managers, here.plan.state, created=started)) == (CPUSet(), [])
 
 
 def test_nothing_is_reported_about_unknown_devices_on_a_machine_with_one_numa_node():

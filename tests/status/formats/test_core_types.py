@@ -13,7 +13,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import Epoch, State
 from pinfold.policies.grants import fresh
 from pinfold.policies.managers import ManagerConfig, start
-from pinfold.status.formats.status_json import AgentCondition, encode_status
+from pinfold.status.node_view import NodeView
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.hardware import Hybrid
 from pinfold.topology.sysfs.reader import read_topology
@@ -21,18 +21,19 @@ from tests.harness.nodes import named
 from tests.harness.pods import guaranteed
 from tests.harness.snapshots import snapshot_of
 from tests.reconcile.resizing import capacity
+from tests.status.views import CAPACITY, released
 from tests.topology.sysfs.sysfs_machines import FIXTURES
 
 HYBRID = read_topology(FIXTURES / "hybrid-p-e-cores")
 POD = named("p", guaranteed("6"), guaranteed("2", name="two"), guaranteed("500m", name="shared"))
 
 
-def explained(topology, **status):
+def explained(topology, publish=lambda view: view):
     config = ManagerConfig(cpu_policy="static", reserved_cpus=CPUSet.parse("0-1"))
     managers = start(policy_machine(topology), config)
     state = State(Epoch(1, "a"), grants=fresh(managers))
     explanation = explain(snapshot_of(managers, capacity("cpu=12 memory=64Gi"), state), POD)
-    return explanation, encode_status(explanation.after(state), managers, AgentCondition(ready=True, **status))
+    return explanation, publish(NodeView(state=explanation.after(state), managers=managers, capacity=CAPACITY)).status()
 
 
 def test_exclusive_cpus_are_shown_with_their_core_types():
@@ -58,7 +59,7 @@ def test_thread_counts_alone_do_not_make_core_types():
 
 
 def test_released_node_shows_no_core_types():
-    assert "coreTypes" not in str(explained(HYBRID, released=True)[1])
+    assert "coreTypes" not in str(explained(HYBRID, released)[1])
 
 
 @pytest.mark.parametrize(

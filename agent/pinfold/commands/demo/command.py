@@ -316,8 +316,7 @@ def _read_pods(server_cpus: int) -> list[dict[str, Any]]:
 def _format_allocations(status: Status) -> Iterator[str]:
     """Yield the pod table of `pinfold status` without enforcement and interference, which need a real machine."""
     pods: list[PodEntry] = [
-        {**pod, "unverified": "", "containers": [{**each, "enforcement": ""} for each in pod["containers"]]}
-        for pod in status["pods"]
+        {**pod, "containers": [{**each, "enforcement": ""} for each in pod["containers"]]} for pod in status["pods"]
     ]
     return format_pod_table({**status, "pods": pods, "interference": []}, width=_find_width() - len(_INDENT))
 

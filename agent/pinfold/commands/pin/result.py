@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import ProblemKind
 from pinfold.model.quantity import Quantity
-from pinfold.model.status_keys import PodEntry, Status, get_note
+from pinfold.model.status_keys import PodEntry, Status
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import format_cpus, format_numa_nodes
 from pinfold.policies.pods.host_workloads import is_template
@@ -45,7 +45,7 @@ def describe_memory(
         known.difference_update(select_problems(after, ProblemKind.MEMORY, f"default/{pod['name']}"))
     elif limit is not None and after["policy"]["memoryManagerPolicy"] != "Static":
         yield f"{start}, not pinned: memoryManagerPolicy is None; see `pinfold docs systemd`"
-    elif reason := get_note(pod, "memoryNotPinned"):
+    elif reason := pod.get("memoryNotPinned"):
         yield f"{start}, not pinned: {reason}"
     else:
         yield f"{start}, not pinned"

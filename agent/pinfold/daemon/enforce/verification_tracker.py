@@ -17,6 +17,7 @@ from pinfold.enforcement.rules.verification import (
     apply_grace_period,
 )
 from pinfold.model.cgroup_names import ContainerCgroup
+from pinfold.model.derived import reuse_equal_values
 from pinfold.policies.pods.host_workloads import PIN_COMMAND_SECONDS
 from pinfold.support.log import log_event
 
@@ -66,7 +67,9 @@ class ContainerVerifier:
         )
         self._log_changes(snapshot, verdicts)
         verification = NodeVerification.from_verdicts(verdicts, generations)
-        self.verification = replace(verification, pins=pins, is_complete=is_complete)
+        by_pod = reuse_equal_values(self.verification.by_pod, verification.by_pod)
+        checked = reuse_equal_values(self.verification.checked, verification.checked)
+        self.verification = replace(verification, by_pod=by_pod, checked=checked, pins=pins, is_complete=is_complete)
 
     def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
         now = self._clock()

@@ -22,7 +22,6 @@ from pinfold.reconcile.devices.assigned import (
     requested_device_resources,
     requests_extended_resources,
 )
-from pinfold.reconcile.events import PodEvent, device_events
 from pinfold.support.log import log_event
 
 if TYPE_CHECKING:
@@ -133,11 +132,8 @@ class DeviceWatch:
         )
         return (advise(problem, "recreate it without that request", ProblemKind.CPU_TOKENS, names),)
 
-    def report_misaligned(self, emit_event: Callable[[PodEvent], None]) -> None:
-        """Log each pod whose devices are newly misaligned with its CPUs, and emit Events for alignment changes.
-
-        An alignment that is only unknown gets no Event, because it is unknown after every start of the agent.
-        """
+    def report_misaligned(self) -> None:
+        """Log each pod whose devices are newly misaligned with its CPUs. An unknown alignment is not logged."""
         marks = self._state_manager.misaligned
         before, self._reported = self._reported, {k: v for k, v in marks.items() if v.reason == DEVICES_ELSEWHERE}
         if before == self._reported:
@@ -148,8 +144,6 @@ class DeviceWatch:
                 pod = state.pods[uid].pod
                 text = "devices on other NUMA nodes"
                 log_event(_log, logging.WARNING, text, pod=pod.namespaced_name, uid=uid, message=mark.message)
-        for event in device_events(before, self._reported, state):
-            emit_event(event)
 
 
 def any_pod_awaits_devices(state: State) -> bool:

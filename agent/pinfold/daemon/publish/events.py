@@ -17,10 +17,12 @@ from pinfold.daemon.enforce.passes import EnforcementResult
 from pinfold.daemon.initial_state import APPLY, describe_pending_repairs, log_repair_steps
 from pinfold.daemon.problems import ProblemReporter
 from pinfold.daemon.publish.decision_log import DecisionLog
+from pinfold.daemon.publish.pod_events import PodEvents
 from pinfold.enforcement.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from pinfold.enforcement.rules.drift import KUBELET
 from pinfold.enforcement.rules.resize_writes import DriftReview, review_drift
 from pinfold.errors import AgentError
+from pinfold.explain.rules.findings import PodFacts
 from pinfold.model.cgroup_names import CgroupKey
 from pinfold.model.state import PodRecord, State
 from pinfold.model.text.plurals import format_count
@@ -32,7 +34,7 @@ from pinfold.policies.memorymanager.hugepages import HUGEPAGES_IN_USE
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.start_cpus import describe_displacement, list_displaced
 from pinfold.reconcile.decision_log.rounds import DecisionRound
-from pinfold.reconcile.events import PodEvent, PodEvents, split_events
+from pinfold.reconcile.events import PodEvent, split_events
 from pinfold.reconcile.observation import Decision, DecisionKind
 from pinfold.reconcile.resize_events import describe_size_changes
 from pinfold.status.counts import ResizeMetrics, count_decision
@@ -82,7 +84,7 @@ class EventRecorder:
         self._calls = calls
         self._resizes = ResizeMetrics(counters)
         self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
-        self._events = PodEvents(state_manager.state, repeat_unplaced=True)
+        self._events = PodEvents(state_manager.managers, state_manager.state, repeat_unplaced=True)
         self._announced = state_manager.state  # the last state for which Events were written
         self._displaced: Set[tuple[str, str]] = frozenset()  # a restarted agent reports them again
         self._drift = DriftReview()
@@ -106,16 +108,17 @@ class EventRecorder:
 
     def emit_pod_events(
         self,
+        facts: PodFacts,
         created_pod_uids: frozenset[str],
         describe_replacement: Callable[[PodRecord], str],
     ) -> None:
-        """Write Events for pods that became degraded, unplaced, restored or split since the last call.
+        """Write Events for the findings that began or ended, and the pods that were split, since the last call.
 
         created_pod_uids: the pods for which the runtime has begun to create a container.
         describe_replacement: returns what replaces a pod that waits for its allocation.
         """
         state = self._state_manager.state
-        for event in self._events.update(state, created_pod_uids):
+        for event in self._events.update(self._state_manager.managers, state, facts, created_pod_uids):
             message = event.message
             if event.reason in _WAIT_REASONS and (replacement := describe_replacement(state.pods[event.pod.uid])):
                 message += f"; {replacement}"

@@ -13,7 +13,7 @@ from pinfold.checkpoints.kubelet_copies import KubeletFiles
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import StateManager
 from pinfold.daemon.problems import ProblemReporter
-from pinfold.daemon.publish.preview import PreviewFilter
+from pinfold.daemon.publish.published_state import ModeFilter
 from pinfold.daemon.publish.reporter import Reporter
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.occupancy import BoundPod
@@ -66,7 +66,7 @@ class Publisher:
         self._upstream = upstream
         self._reporter = reporter
         self.observe_only = observe_only
-        self._preview_filter = PreviewFilter()
+        self._mode_filter = ModeFilter(observe_only=observe_only)
         self._epoch = ReportEpoch(
             state_manager.directory, state_manager.file_ops, state_manager.state.epoch, unix_clock()
         )
@@ -97,9 +97,7 @@ class Publisher:
         pinning = self._get_pinning_status(has_pending_changes=has_pending_changes)
         view = replace(view, problems=problems, drift=tuple(self._drift), pinning=pinning)
         view = view.with_failed_checks(self._health_checks.problems())
-        view = self._with_report_stamp(view, state_manager.bound)
-        if self.observe_only:
-            view = self._preview_filter.filter_view(view)
+        view = self._mode_filter.filter_view(self._with_report_stamp(view, state_manager.bound))
         try:
             if self._reporter is not None:
                 self._reporter.update(view, state_manager.bound, self._since)
@@ -129,8 +127,7 @@ class Publisher:
 
     def publish_podresources(self, state: State, managers: Managers) -> None:
         """Give the PodResources servers their responses, if these have changed."""
-        if self.observe_only:
-            state = self._preview_filter.filter_state(state, managers)
+        state = self._mode_filter.filter_state(state, managers, is_released=self._state_manager.mode is Mode.RELEASED)
         devices = self._upstream.devices() if self._upstream is not None else _NO_DEVICES
         before = self._response_inputs
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:

@@ -221,7 +221,7 @@ class Reporter:
         before = self._annotated
         if self._status_builder is None or (before is not None and view.is_same_as(before[0])):
             return False
-        status = self._status_builder.build_annotations(view.published_state, view.managers, view, report.totals)
+        status = self._status_builder.build_annotations(view.external_state, view.managers, view, report.totals)
         self._annotated = view, replace(report, status=status)
         return before is None or before[1].status != status
 

@@ -127,11 +127,9 @@ class NodeVerification:
         )
 
     def enforcement_notes(self, pod: Pod, *, paused: bool, released: bool) -> tuple[str, ...]:
-        """Return notes for `pinfold explain` about the parts of this pod's allocation that the kernel may not enforce."""
+        """Return notes for `pinfold explain` about the node's mode, and about the workload of a pin."""
         node = self.not_enforced_reason(paused=paused, released=released)
-        verdicts = self.by_pod.get(pod.uid, {}).items()
-        own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
-        notes = [*([f"not enforced: {node}"] if node else []), *own, *self.pins.notes(pod.uid)]
+        notes = [*([f"not enforced: {node}"] if node else []), *self.pins.notes(pod.uid)]
         if self.find_workload_state(pod) is WorkloadState.STOPPED:
             workload = systemd_service_for_pod(pod) or f"container {pod.name}"
             notes.append(

@@ -21,6 +21,7 @@ from pinfold.explain.rules.dry_run import (
     try_pod,
     try_template,
 )
+from pinfold.explain.rules.findings import NO_FACTS, FindingKind, PodFacts, list_findings
 from pinfold.explain.rules.pod_state import WAITING, Condition, PodState
 from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.model.cpuset import union
@@ -31,20 +32,31 @@ from pinfold.model.state import PodRecord, State
 from pinfold.model.text.safe_text import visible
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.formats.allocation_fields import encode_preferences
+from pinfold.pods.formats.allocation_fields import encode_granted_preferences
 from pinfold.pods.formats.resource_claims import describe_claimed_devices, encode_claimed_devices
 from pinfold.pods.formats.workloads.pod_templates import PodTemplate, find_unevaluated_constraints
 from pinfold.pods.lint.resources import lint_limit_excess
 from pinfold.policies.accepted_cpus import find_idle_cpus
 from pinfold.policies.allocation.container_resources import find_allocated_limit_excess, with_shared_pool
 from pinfold.policies.allocation.result import AdmissionResult
-from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.managers import Managers
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.queue_gate import AWAITING_QUEUE, ROOM_RESERVED
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 from pinfold.support.display.table import describe_granted
 from pinfold.support.parsing.fields import Field, FieldError
+
+# These findings are not notes of their own. They are the pod's state, the reasons of its containers, and a lint finding.
+_SHOWN_OTHERWISE = (
+    FindingKind.WAITING,
+    FindingKind.UNPLACED,
+    FindingKind.DEGRADED,
+    FindingKind.RESIZE,
+    FindingKind.SUSPENDED,
+    FindingKind.NOT_PINNED,
+    FindingKind.WHY_SHARED,
+    FindingKind.CAN_EXCEED_LIMIT,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +90,18 @@ def explain(
     pod: Pod,
     *,
     enforcement: Iterable[str] = (),
-    is_held: bool = False,
+    facts: PodFacts | None = None,
     rejection: RejectedPod | None = None,
 ) -> Explanation:
     """Run admission for `pod` on the node, and explain the result.
 
     A pod that is already admitted is shown with its state and its current allocation.
 
-    enforcement: notes on whether an admitted pod's cgroups match its allocation (`Verification.notes`).
-    is_held: whether the agent keeps the pod's containers from starting.
+    enforcement: notes on the node's mode and the pod's workload (`NodeVerification.enforcement_notes`).
+    facts: what a running agent knows about its pods.
     rejection: why the node has not admitted this pod so far. If the pod would fit now, it is shown as waiting.
     """
-    run = try_pod(node, DesiredPod(pod), enforcement, is_held=is_held)
+    run = try_pod(node, DesiredPod(pod), enforcement, facts)
     is_running = any(each.pod.namespaced_name == pod.namespaced_name for each in node.state.pods.values())
     if rejection is not None and run.verdict.admitted and not is_running:
         run = replace(run, state=PodState((Condition(WAITING, note=_describe_wait(rejection)),)))
@@ -182,23 +194,23 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
     resize = run.resize
     replicas = run.replicas
     notes = _collect_notes(run, template)
-    grants, kind = with_shared_pool(managers, run.verdict.grants), "Pod" if template is None else template.kind
+    grants = with_shared_pool(managers, run.in_force or run.verdict.grants)
+    kind = "Pod" if template is None else template.kind
     outcome = "" if resize is None else f"resize {resize}"
-    if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
-        notes = [*notes, unbalanced]
+    pod, findings = derivation.pod, run.findings
+    if findings is None:
+        findings = list_findings(managers, grants, PodRecord(pod), NO_FACTS) if derivation.admitted else {}
+    # For a manifest without exclusive CPUs, a lint finding says that its preferences are ignored.
+    is_linted = run.findings is None and not grants.cpu.held_by(pod.uid)
+    for finding in findings.values():
+        if finding.kind not in _SHOWN_OTHERWISE and not (is_linted and finding.kind is FindingKind.UNMET_PREFERENCES):
+            notes.append(f"{finding.kind.label}: {finding}")
     excess = lint_limit_excess(find_allocated_limit_excess(managers, grants, derivation.pod))
     notes = [*notes, *format_lint_findings(excess if template is None else template.prefix_finding_paths(excess))]
-    pod, preferences = (
-        derivation.pod,
-        encode_preferences(managers, grants, derivation.pod) if derivation.admitted else {},
-    )
+    preferences = encode_granted_preferences(grants, pod) if derivation.admitted else {}
     if granted := preferences.get("cpuPreferences"):
         idle = union(find_idle_cpus(managers.machine, grants, pod, each.name) for each in pod.containers)
         notes = [*notes, f"CPU preferences: {describe_granted(granted, idle)}"]
-    if (unmet := preferences.get("unmetPreferences")) and grants.cpu.held_by(
-        pod.uid
-    ):  # otherwise a lint finding says so
-        notes = [*notes, f"preferences not met: {unmet}"]
     if replicas is not None and replicas.fit:
         outcome = replicas.verdict
     manifest = None if template is None else template.manifest
@@ -211,6 +223,7 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
         "state": run.state.conditions[0].name if run.state.conditions else None,
         "notes": list(map(str, notes)),
         **preferences,
+        **({"unmetPreferences": str(unmet)} if (unmet := findings.get(FindingKind.UNMET_PREFERENCES)) else {}),
         **({} if replicas is None else {"capacity": encode_replica_fit(replicas)}),
         **encode_queue_finding(run.queue),
     }

@@ -10,12 +10,14 @@ from typing import Protocol
 from pinfold.checkpoints.repair.replacement import fewest_to_release
 from pinfold.explain.rules.advice import AdmissionTrials, advised
 from pinfold.explain.rules.derivation import Derivation, contain_search_errors, derive
+from pinfold.explain.rules.findings import Advice, FindingKind, Findings, PodFacts, list_findings
 from pinfold.explain.rules.memory_groups import describe_running_split, describe_split
 from pinfold.explain.rules.pod_state import DEGRADED, RESIZE, PodState, find_pod_state
 from pinfold.explain.rules.queue_finding import QueueFinding
 from pinfold.explain.rules.replicas import ReplicaFit, count_replicas
-from pinfold.explain.rules.sharing_reasons import describe_unpinned_memory, find_sharing_reasons
+from pinfold.explain.rules.sharing_reasons import find_sharing_reasons
 from pinfold.explain.rules.snapshot import NodeSnapshot
+from pinfold.explain.rules.suspension import without_allocations
 from pinfold.model.cpuset import format_list, node_mask, union_of
 from pinfold.model.derived import without_key
 from pinfold.model.pod import Pod
@@ -99,19 +101,22 @@ class DryRun:
     replicas: ReplicaFit | None = None  # if the workload has several
     claimed: Sequence[ClaimedDevice] = ()  # the devices of an admitted pod's resource claims
     state: PodState = field(default_factory=PodState)  # if the node has the pod already
+    # findings, in_force: that pod's findings, and the node's allocations that are in force
+    findings: Findings | None = None
+    in_force: Grants | None = None
 
 
 def try_pod(
-    node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = (), *, is_held: bool = False
+    node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = (), facts: PodFacts | None = None
 ) -> DryRun:
     """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation.
 
-    is_held: whether the agent keeps the pod's containers from starting.
+    facts: what a running agent knows about its pods.
     """
     pod = desired.pod
     here = _find_running_pod(node.state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
-        return _review_admitted_pod(node, here, enforcement_notes, is_held=is_held)
+        return _review_admitted_pod(node, here, enforcement_notes, facts)
     return _try_new_pod(node, DeviceInventory.of(node.devices, node.state), desired, here)
 
 
@@ -134,8 +139,7 @@ def try_manifest(node: NodeSnapshot, inventory: DeviceInventory, desired: Desire
     keeps_queue = node.queues is None or node.queues.keeps_queue(here, desired)
     if keeps_cpus and keeps_queue:
         # The manifest has the allocated size, so it would end a pending resize.
-        state = find_pod_state(node.managers, node.state.grants, replace(here, resize=Resize()))
-        return replace(_review_admitted_pod(node, here, notes), state=state)
+        return _review_admitted_pod(node, replace(here, resize=Resize()), notes)
     managers = node.managers
     preview = preview_resize(
         node, node.devices, here, desired.pod, fingerprint=desired.fingerprint, handlers=node.handlers
@@ -389,7 +393,7 @@ def _warn_about_memory_without_cpus(managers: Managers, grants: Grants, pod: Pod
 
 
 def _note_memory_group(split: str) -> list[str]:
-    return [f"split in a memory group: {split}"] if split else []
+    return [f"{FindingKind.SPLIT.label}: {split}"] if split else []
 
 
 def _warn_about_device_preferences(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
@@ -411,40 +415,47 @@ def format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
 
 
 def _review_admitted_pod(
-    snapshot: NodeSnapshot, record: PodRecord, enforcement_notes: Iterable[str], *, is_held: bool = False
+    snapshot: NodeSnapshot, record: PodRecord, enforcement_notes: Iterable[str], facts: PodFacts | None = None
 ) -> DryRun:
     """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
     managers = snapshot.managers
     state = snapshot.state
     devices = snapshot.devices
+    if snapshot.suspension is not None:
+        state = without_allocations(managers, replace(state, pods={**state.pods, record.pod.uid: record}))
+        record = state.pods[record.pod.uid]
+    facts = facts or PodFacts(devices=devices, suspension=snapshot.suspension)
+    findings = list_findings(managers, state.grants, record, facts, Advice(state))
     pod, mark = record.pod, record.unplaced
-    rule = "already admitted; its allocation is " + ("degraded" if record.degraded else "unchanged")
+    rule = "already admitted; its allocation is " + ("degraded" if FindingKind.DEGRADED in findings else "unchanged")
     if managers.cpu is None:
         rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
-    verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
-    why = verdict
-    node = snapshot.for_source(record.source)
+    verdict = AdmissionResult(True, snapshot.state.grants, exclusive_requests(pod, managers.gates), rule=rule)
+    why = replace(verdict, grants=state.grants)
+    node = replace(snapshot, state=state).for_source(record.source)
     own = devices_for_admission(pod, devices)
     if mark is not None:
         why = admit_pod(node, pod, own)
         if why.reason == mark.reason:
             mark = unplaced(contain_search_errors(why, partial(advised, node, pod, why, own)))
     derivation = _analyze_admission(AdmissionTrials(node, pod, own, PodAmounts()), why)
-    derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
+    derivation = replace(
+        derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants), facts.suspension)
+    )
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
     derivation = _with_remedies(snapshot, derivation)
-    pod_state = find_pod_state(managers, state.grants, record, is_held=is_held)
+    pod_state = find_pod_state(managers, state.grants, record, findings)
     notes = [each.note for each in pod_state.conditions if each.kind == DEGRADED]
     notes += enforcement_notes
     notes += [each.note for each in pod_state.conditions if each.kind == RESIZE]
     notes += _collect_pod_warnings(managers, pod)
-    if advice := describe_unpinned_memory(managers, record, state.grants):
-        notes.append(f"memory not pinned: {advice}")
     notes += _warn_about_memory_without_cpus(managers, state.grants, pod)
-    notes += _note_memory_group(describe_running_split(managers, state, record, devices))
-    return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices, state=pod_state)
+    claimed = devices.claims.get(pod.uid, NO_CLAIMS).devices
+    return DryRun(
+        verdict, derivation, notes, claimed=claimed, state=pod_state, findings=findings, in_force=state.grants
+    )
 
 
 def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:

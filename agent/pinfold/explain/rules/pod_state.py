@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from pinfold.explain.rules.derivation import asked_amounts
+from pinfold.explain.rules.findings import FindingKind, Findings
 from pinfold.model.state import Grants, PodRecord, ResizeState
 from pinfold.model.text.verdicts import strip_verdict
 from pinfold.policies.managers import Managers
@@ -50,19 +51,16 @@ class PodState:
         return any(each.kind == WAITING for each in self.conditions)
 
 
-def find_pod_state(managers: Managers, grants: Grants, record: PodRecord, *, is_held: bool = False) -> PodState:
-    """Return the state of an admitted pod.
-
-    is_held: whether the agent keeps its containers from starting. Otherwise an unplaced pod runs in the shared pool.
-    """
+def find_pod_state(managers: Managers, grants: Grants, record: PodRecord, findings: Findings) -> PodState:
+    """Return the state of an admitted pod."""
     conditions = []
-    if record.unplaced is not None:
-        conditions.append(Condition(WAITING if is_held else UNPLACED))
+    if FindingKind.UNPLACED in findings:
+        conditions.append(Condition(WAITING if FindingKind.WAITING in findings else UNPLACED))
     resize = record.resize
     if resize.state is not ResizeState.NONE:
-        why = strip_verdict(resize.message or resize.error)
-        conditions.append(Condition(RESIZE, str(resize.state), f"resize {resize.state}" + (f": {why}" if why else "")))
-    if (mark := record.degraded) is not None:
+        why = f": {strip_verdict(findings[FindingKind.RESIZE].message)}" if FindingKind.RESIZE in findings else ""
+        conditions.append(Condition(RESIZE, str(resize.state), f"resize {resize.state}{why}"))
+    if mark := findings.get(FindingKind.DEGRADED):
         conditions.append(Condition(DEGRADED, mark.reason, f"degraded ({mark.reason}): {mark.message}"))
     has_other_size = resize.desired is not None or record.degraded_reason in SIZE_REASONS
     return PodState(tuple(conditions), record, _compare_sizes(managers, grants, record) if has_other_size else {})

@@ -65,6 +65,11 @@ class SharedPoolCause(StrEnum):
     CONTAINER_RESOURCES = "container-resources"  # in a pod with pod-level resources
     NO_ROOM = "no-room"
     ADMITTED_EARLIER = "admitted-earlier"
+    SUSPENDED = "suspended"  # see suspension.py
+
+
+# The node's status and the other findings say so.
+_SHOWN_ELSEWHERE = (SharedPoolCause.CPU_POLICY, SharedPoolCause.ALL_RESERVED, SharedPoolCause.NO_ROOM)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +109,10 @@ class _SpecResourcesField:
 
 
 def find_sharing_reasons(
-    pod: Pod, managers: Managers | None = None, running: tuple[PodRecord, Grants] | None = None
+    pod: Pod,
+    managers: Managers | None = None,
+    running: tuple[PodRecord, Grants] | None = None,
+    suspension: SharingReason | None = None,
 ) -> dict[str, SharingReason]:
     """Return, by container name, why each container without exclusive CPUs runs in a shared pool.
 
@@ -112,13 +120,31 @@ def find_sharing_reasons(
     managers: the node's resource managers; None to report only reasons in the pod spec.
     running: the pod's record and the node's allocations, if the pod is already admitted. The reasons then reflect
         the pod's actual allocation.
+    suspension: why none of the node's allocations is in force.
     """
     reasons = _reasons_for_new_pod(pod, managers)
     if not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))):
         reasons = {name: replace(reason, is_optional=True) for name, reason in reasons.items()}
-    return (
-        reasons if running is None or managers is None else dict(_reasons_for_running_pod(reasons, managers, *running))
-    )
+    if running is None or managers is None:
+        return reasons
+    return dict(_reasons_for_running_pod(reasons, managers, *running, suspension))
+
+
+def find_unexpected_sharing(
+    managers: Managers, grants: Grants, record: PodRecord, suspension: SharingReason | None
+) -> SharingReason | None:
+    """Return why a running pod that appears to request exclusive CPUs has none, unless that is shown elsewhere."""
+    pod = record.pod
+    if grants.cpu.held_by(pod.uid) or not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))):
+        return None
+    reasons = find_sharing_reasons(pod, managers, (record, grants), suspension)
+    for reason in reasons.values():
+        if reason.cause is SharedPoolCause.SUSPENDED:
+            return None
+        if reason.cause is SharedPoolCause.ADMITTED_EARLIER:
+            return reason
+    main = main_sharing_reason(pod, reasons)
+    return None if main is None or main.cause in _SHOWN_ELSEWHERE else main
 
 
 def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
@@ -400,7 +426,11 @@ def _cpu_request(resources: ResourceRequirements) -> Quantity:
 
 
 def _reasons_for_running_pod(
-    reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
+    reasons: Mapping[str, SharingReason],
+    managers: Managers,
+    record: PodRecord,
+    grants: Grants,
+    suspension: SharingReason | None,
 ) -> Iterator[tuple[str, SharingReason]]:
     """Yield the reason why each container of a running pod is in a shared pool, based on the pod's actual allocation.
 
@@ -426,6 +456,8 @@ def _reasons_for_running_pod(
             yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
         elif record.is_force_deleted:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, _RELEASED_EARLY)
+        elif suspension is not None:
+            yield name, suspension
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
             advice = _advise_on_earlier_admission(managers, grants, record, CPU)
             yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, advice)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from pinfold.explain.rules.queue_finding import QueuePreview
+from pinfold.explain.rules.sharing_reasons import SharingReason
 from pinfold.model.devices import NodeDevices
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.node import AdmissionNode
@@ -26,6 +27,7 @@ class NodeSnapshot(AdmissionNode):
     """A node as a new pod would find it. No field has a default, so that no interface can omit a fact."""
 
     capacity: NodeCapacity  # a manifest has not passed a kubelet's check yet
+    suspension: SharingReason | None  # why the allocations of `state` are not in force; they still decide a trial
     devices: NodeDevices
     rejected: tuple[RejectedPod, ...]  # the pods that wait for room
     releasable: tuple[

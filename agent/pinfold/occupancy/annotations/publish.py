@@ -13,9 +13,10 @@ from dataclasses import replace
 
 from pinfold import __version__
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, format_container_reasons
+from pinfold.explain.rules.findings import FindingKind, Findings, Severity, list_findings, requests_pinning
 from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask, union
-from pinfold.model.derived import IncrementalCache, reuse_equal_values
+from pinfold.model.derived import IncrementalCache
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import MEMORY, ContainerKind, Pod, QOSClass, ResourceList
 from pinfold.model.problems import ProblemKind
@@ -40,20 +41,16 @@ from pinfold.occupancy.annotations.status import (
     encode_pod_status,
 )
 from pinfold.occupancy.rules.values import StatusAnnotations
-from pinfold.policies.accepted_cpus import describe_unmet
 from pinfold.policies.allocation.container_resources import placements
-from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.eligibility import exclusive_requests_in_scope
 from pinfold.policies.grants import holds
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.tables import charged_blocks
-from pinfold.policies.memorymanager.widened import add_mark
 from pinfold.policies.peak import sum_blocks
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize_reservations import free_for_new_pods
 from pinfold.reconcile.beside_kubelet import is_static_pod
-from pinfold.reconcile.late_starts import describe_unpinned_start
 from pinfold.reconcile.tokens.device_choice import DeviceInventory
 
 # Kubernetes limits the total size of an object's annotations to 256 KiB. The rest is left for the keys, the heartbeat
@@ -61,6 +58,14 @@ from pinfold.reconcile.tokens.device_choice import DeviceInventory
 MAX_NODE_BYTES = 240 << 10
 _MAX_PROBLEMS = 10
 _MAX_TEXT = 1000
+# The findings that decide a pod's state. With the first two, the annotation says nothing else.
+_WITHOUT_ALLOCATION = {FindingKind.SUSPENDED: PodState.NOT_PINNED, FindingKind.UNPLACED: PodState.UNPLACED}
+_SHOWN_AS_STATE = {
+    FindingKind.NOT_APPLIED: PodState.NOT_APPLIED,
+    FindingKind.NOT_PINNED: PodState.NOT_PINNED,
+    FindingKind.UNVERIFIED: PodState.UNVERIFIED,
+    FindingKind.DEGRADED: PodState.DEGRADED,
+}
 
 
 def _find_mode(status: AgentRuntimeStatus) -> AgentMode:
@@ -79,9 +84,6 @@ class StatusBuilder:
     def __init__(self, *, in_pod: bool, namespace: str = "") -> None:
         self._in_pod = in_pod
         self._namespace = namespace
-        self._verdicts: Mapping[str, Mapping[str, ContainerVerdict]] = {}
-        self._checked: Mapping[str, object] = {}
-        self._late_starts: Mapping[str, object] = {}
         self._pinnings: IncrementalCache[str, PodPinning | None] = IncrementalCache()
         self._texts: IncrementalCache[str, str | None] = IncrementalCache()
         self._allocations = AllocationsEncoder()
@@ -93,19 +95,11 @@ class StatusBuilder:
 
         total_requests: the sum of the requests of all pods.
         """
-        self._verdicts = reuse_equal_values(self._verdicts, agent_status.verification.by_pod)
-        self._checked = reuse_equal_values(self._checked, agent_status.verification.checked)
-        self._late_starts = reuse_equal_values(self._late_starts, agent_status.late_starts)
         pinnings = self._pinnings.update(
             lambda uid: _build_pod_status_if_needed(state.pods[uid], state.grants, managers, agent_status),
-            state.pods,
-            *state.grants.allocation_maps,
-            self._verdicts,
-            self._checked,
-            agent_status.misaligned,
-            self._late_starts,
-            agent_status.widened,
-            context=(managers, agent_status.not_enforced_reason),
+            *agent_status.list_inputs(state),
+            agent_status.verification.checked,
+            context=(managers, agent_status.suspension, agent_status.not_enforced_reason),
         )
         known = {uid: each for uid, each in pinnings.items() if each is not None}
         static = {uid: each for uid, each in known.items() if is_static_pod(state.pods[uid].pod)}
@@ -170,42 +164,41 @@ def _build_pod_status_if_needed(
     guaranteed = pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
     if not (guaranteed or holds(grants, pod.uid) or format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED)):
         return None
-    pinning = _build_pinning_status(record, grants, managers, agent_status)
-    return replace(pinning, reason=pinning.reason[:_MAX_TEXT])
+    findings = list_findings(managers, grants, record, agent_status)
+    if agent_status.verification.disabled and (requests_pinning(managers, record) or holds(grants, pod.uid)):
+        return PodPinning(PodState.UNKNOWN, agent_status.not_enforced_reason[:_MAX_TEXT])
+    for kind, state in _WITHOUT_ALLOCATION.items():
+        if kind in findings:
+            return PodPinning(state, str(findings[kind])[:_MAX_TEXT])
+    pinning = _build_pinning_status(record, grants, managers, agent_status, findings)
+    reasons = [pinning.reason] if pinning.reason else []
+    for kind, finding in findings.items():
+        if kind.severity is not Severity.NOTE and _SHOWN_AS_STATE.get(kind) is not pinning.state:
+            reasons.append(f"{kind.label}: {finding}")
+    return replace(pinning, reason="; ".join(reasons)[:_MAX_TEXT])
 
 
 def _build_pinning_status(
-    record: PodRecord, grants: Grants, managers: Managers, agent_status: AgentRuntimeStatus
+    record: PodRecord, grants: Grants, managers: Managers, agent_status: AgentRuntimeStatus, findings: Findings
 ) -> PodPinning:
-    pod, verdicts = record.pod, agent_status.verification.by_pod.get(record.pod.uid, {})
-    scoped_requests = exclusive_requests_in_scope(managers, pod)
-    wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
-    wants_memory = managers.memory is not None and bool(scoped_requests.memory or scoped_requests.pod_memory)
-    is_pinning_off = _find_mode(agent_status) in (AgentMode.OBSERVING, AgentMode.RELEASED)
-    if is_pinning_off and (wants_cpus or wants_memory or has_allocation):
-        return PodPinning(
-            PodState.NOT_PINNED if _find_mode(agent_status) is AgentMode.RELEASED else PodState.UNKNOWN,
-            agent_status.not_enforced_reason,
-        )
-    if record.unplaced is not None:
-        return PodPinning(PodState.UNPLACED, record.unplaced.message)
-    allocation = _describe_pod_allocation(pod, grants, managers, verdicts)
-    if not_applied := format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED):
-        return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
-    mark = add_mark(record, agent_status.widened.get(pod.uid)).degraded
-    degraded = mark.message if mark is not None else ""
-    unknown = format_container_reasons(verdicts, EnforcementStatus.UNKNOWN)
-    is_complete = has_allocation and not degraded and not unknown
+    """Return the pod's allocation and its state, with the reason for that state."""
+    pod, has_allocation = record.pod, holds(grants, record.pod.uid)
+    allocation = _describe_pod_allocation(pod, grants, managers, agent_status.verification.by_pod.get(pod.uid, {}))
+    if not_applied := findings.get(FindingKind.NOT_APPLIED):
+        return replace(allocation, state=PodState.NOT_APPLIED, reason=str(not_applied))
+    degraded, unverified = findings.get(FindingKind.DEGRADED), findings.get(FindingKind.UNVERIFIED)
+    is_complete = has_allocation and not degraded and not unverified
     verified = agent_status.verification.checked.get(pod.uid) if is_complete else None
     no_cpus = ""
     if not allocation.cpus:
         no_cpus = str(main_sharing_reason(pod, find_sharing_reasons(pod, managers, (record, grants))) or "")
-        if wants_cpus:
+        asked = exclusive_requests_in_scope(managers, pod)
+        if asked.cpus or asked.pod_cpus:
             return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus, verified=verified)
         if not has_allocation:
             return PodPinning(PodState.SHARED, no_cpus)
-    if unknown:
-        return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
+    if unverified:
+        return replace(allocation, state=PodState.UNVERIFIED, reason=str(unverified))
     if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
         if record.phase is not PodPhase.ADMITTED and not degraded and _is_only_for_init_containers(allocation, pod):
             reason = f"only an init container has whole CPUs, and the pod keeps {format_cpus(allocation.cpus)} for it"
@@ -213,17 +206,9 @@ def _build_pinning_status(
         return replace(
             allocation, state=PodState.PENDING, reason="none of the containers with exclusive resources is running"
         )
-    misaligned = agent_status.misaligned.get(pod.uid)
-    notes = (
-        degraded,
-        no_cpus and f"only the pod's memory is pinned: {no_cpus}",
-        describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
-        describe_unmet(managers, grants, pod),
-        describe_unpinned_start(agent_status.late_starts.get(pod.uid, ()), pod),
-        misaligned.message if misaligned is not None else "",
-    )
+    reason = "; ".join(filter(None, (str(degraded or ""), no_cpus and f"only the pod's memory is pinned: {no_cpus}")))
     state = PodState.DEGRADED if degraded else PodState.PINNED
-    return replace(allocation, state=state, reason="; ".join(filter(None, notes)), verified=verified)
+    return replace(allocation, state=state, reason=reason, verified=verified)
 
 
 def _is_only_for_init_containers(allocation: PodPinning, pod: Pod) -> bool:

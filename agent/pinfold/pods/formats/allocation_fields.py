@@ -6,9 +6,8 @@ from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import Pod
 from pinfold.model.state import Blocks, Grants
-from pinfold.model.status_keys import BlockEntry, CoreTypesField, IdleCPUsField, PreferenceFields
-from pinfold.policies.accepted_cpus import describe_unmet, find_idle_cpus
-from pinfold.policies.managers import Managers
+from pinfold.model.status_keys import BlockEntry, CoreTypesField, IdleCPUsField, PreferencesField
+from pinfold.policies.accepted_cpus import find_idle_cpus
 from pinfold.policies.pods.cpu_preferences import granted_preferences
 from pinfold.topology.machine import Machine
 
@@ -19,14 +18,11 @@ def encode_core_types(machine: Machine | None, cpus: CPUSet, isolation: Isolatio
     return {"coreTypes": {name: str(own) for name, own in types.items()}} if types else {}
 
 
-def encode_preferences(managers: Managers, grants: Grants, pod: Pod) -> PreferenceFields:
-    """Return the fields `cpuPreferences` and `unmetPreferences` of an admitted pod. Empty ones are omitted."""
-    fields = PreferenceFields()
+def encode_granted_preferences(grants: Grants, pod: Pod) -> PreferencesField:
+    """Return the field `cpuPreferences` of an admitted pod. It is omitted if it is empty."""
     if pod.facts.granted_preferences and grants.cpu.held_by(pod.uid) and (granted := str(granted_preferences(pod))):
-        fields["cpuPreferences"] = granted
-    if unmet := describe_unmet(managers, grants, pod):
-        fields["unmetPreferences"] = unmet
-    return fields
+        return {"cpuPreferences": granted}
+    return {}
 
 
 def encode_idle_cpus(machine: Machine, grants: Grants, pod: Pod, container: str) -> IdleCPUsField:

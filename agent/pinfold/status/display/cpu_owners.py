@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from pinfold.explain.rules.sharing_reasons import SharingReason
+from pinfold.explain.rules.suspension import list_reservations
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import ContainerKind
@@ -11,7 +13,7 @@ from pinfold.model.state import State
 from pinfold.policies.accepted_cpus import find_idle_cpus
 from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.managers import Managers
-from pinfold.policies.resize_reservations import effective_reservations, list_short_pods
+from pinfold.policies.resize_reservations import list_short_pods
 from pinfold.topology.display.svg import HUES, OWNER_LOOKS, CPUOwner
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
@@ -38,7 +40,7 @@ def pod_colours(state: State) -> Mapping[str, str]:
     return colors
 
 
-def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
+def cpu_owners(state: State, managers: Managers, suspension: SharingReason | None = None) -> Mapping[int, CPUOwner]:
     """Return the owner of each CPU. If an app container reuses an init container's CPU, the app container is the owner."""
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     owners = dict.fromkeys(managers.online_isolated_cpus, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
@@ -61,7 +63,7 @@ def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
         owners |= own
     colors_by_name = {state.pods[uid].pod.namespaced_name: color for uid, color in colors.items()}
     short = list_short_pods(state)
-    for reservation in effective_reservations(managers, state.grants, state.pods.values()):
+    for reservation in list_reservations(managers, state, suspension):
         color = colors_by_name.get(reservation.pod, SHARED.css_class)
         purpose = "what it has lost" if reservation.pod in short else "its resize"
         awaited = CPUOwner(f"{reservation.pod}: set aside for {purpose}", color, use="awaited")

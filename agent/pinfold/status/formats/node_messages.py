@@ -6,15 +6,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from pinfold.enforcement.rules.verification import ContainerVerdict
+from pinfold.explain.rules.findings import Findings
 from pinfold.model.cpuset import node_ids
 from pinfold.model.isolation import Isolation
-from pinfold.model.state import Affinity, Blocks, Grants, PodProblem, PodRecord, State
+from pinfold.model.state import Affinity, Blocks, Grants, PodRecord, State
 from pinfold.model.status_keys import NUMAEntry, RejectedPodEntry, Status
 from pinfold.occupancy.rules.values import Occupancy
 from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.proto import node_v1_pb2 as v1
+from pinfold.status.formats.findings import encode_finding, encode_finding_fields
 
 _ISOLATION = {
     Isolation.HOST: v1.Container.HOST,
@@ -87,14 +89,11 @@ def _encode_numa_node(node: NUMAEntry) -> v1.NUMANode:
 
 
 def pod_message(
-    record: PodRecord,
-    grants: Grants,
-    gates: FeatureGates,
-    misaligned: PodProblem | None = None,
-    verdicts: Mapping[str, ContainerVerdict] | None = None,
+    record: PodRecord, grants: Grants, gates: FeatureGates, findings: Findings, verdicts: Mapping[str, ContainerVerdict]
 ) -> v1.Pod:
     """Return the gRPC Pod message for one pod. The message depends only on this pod's own allocation."""
     pod, affinities = record.pod, record.affinities
+    texts = encode_finding_fields(findings)
     containers = [
         v1.Container(
             name=placed.container,
@@ -106,7 +105,7 @@ def pod_message(
         for placed in placements(grants, pod, gates)
     ]
     for container in containers:
-        if verdicts and (verdict := verdicts.get(container.name)):
+        if verdict := verdicts.get(container.name):
             container.enforcement, container.enforcement_reason = str(verdict.outcome), verdict.reason
     return v1.Pod(
         uid=pod.uid,
@@ -117,10 +116,11 @@ def pod_message(
         cpus=str(grants.cpu.pod_entries.get(pod.uid, "")),
         memory=_encode_memory_blocks(grants.memory.pod_entries.get(pod.uid, ())),
         resize=str(record.resize.state),
-        resize_message=record.resize.message,
-        unplaced=record.unplaced.message if record.unplaced else "",
-        degraded=record.degraded.message if record.degraded else "",
-        misaligned=misaligned.message if misaligned else "",
+        resize_message=texts["resizeMessage"],
+        unplaced=texts["unplaced"],
+        degraded=texts["degraded"],
+        misaligned=texts["misaligned"],
+        findings=[v1.Finding(**encode_finding(each)) for each in findings.values()],
         containers=containers,
         hint=_encode_topology_hint(affinities.get("")),
     )

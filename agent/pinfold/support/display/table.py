@@ -23,7 +23,6 @@ from enum import StrEnum
 from itertools import zip_longest
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.status_keys import PodNote
 from pinfold.model.text.plurals import format_cpus
 from pinfold.model.text.safe_text import visible
 from pinfold.support.display.terminal_text import (
@@ -41,19 +40,6 @@ _WRAP_WIDTH = 20  # cells other than names wrap at this width before an optional
 _ELLIPSIS = "..."
 _NAME_SUFFIX = 6  # a controller ends a pod's name with "-" and five random characters
 NOTHING = "-"  # an empty cell would shift the columns for awk and cut
-# the problems that an admitted pod can have: status key -> displayed label
-POD_MARKS: Mapping[PodNote, str] = {
-    "notApplied": "not applied",
-    "waiting": "waiting",
-    "unplaced": "unplaced",
-    "degraded": "degraded",
-    "misaligned": "misaligned",
-    "startedUnpinned": "started unpinned",
-    "unbalanced": "not load-balanced",
-    "notPinned": "not pinned",
-    "unverified": "unverified",
-    "canExceedLimit": "can exceed limit",
-}
 
 
 class Tone(StrEnum):

@@ -25,7 +25,7 @@ from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import ProblemKind
 from pinfold.model.state import State
-from pinfold.model.status_keys import PodIdentity, PodNote, Status, get_note
+from pinfold.model.status_keys import PodIdentity, Status, describe_finding, list_marks
 from pinfold.model.text.plurals import format_count, format_cpus, join_names
 from pinfold.model.text.verdicts import format_cause
 from pinfold.policies.host_units.conflicts import (
@@ -43,7 +43,6 @@ from pinfold.startup.other_managers import (
 )
 from pinfold.status.display.interference import attach_measurements_to_pods, has_interference
 from pinfold.status.formats.problems import decode_problems, without_rejected_edits
-from pinfold.support.display.table import POD_MARKS
 from pinfold.support.file_types import exists
 from pinfold.support.process.own_pod import hint_for_deployment
 from pinfold.tools.doctor.kubelet_dependents import find_dependent_programs
@@ -80,11 +79,6 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first
 # a state file is at most a few MiB, and is written next to the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS, _LISTED_UNITS = 5, 8
-_POD_FINDINGS: Mapping[PodNote, str] = {
-    **POD_MARKS,
-    "resizeMessage": "not resized",
-    "memoryNotPinned": "without pinned memory",
-}
 _CHECK_NAMES = {  # in `doctor -o json`; any other kind is listed as "agent"
     ProblemKind.CONFIGURATION: "config",
     ProblemKind.QUEUES: "queues",
@@ -283,11 +277,12 @@ def check_agent_problems(status: Status, reported: Sequence[str] = ()) -> Iterat
 def check_pods(status: Status) -> Iterator[CheckResult]:
     """List the pods of the running agent that are marked, disturbed or rejected, or whose resize is not applied."""
     yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "pinfold docs gpus")
-    for mark in POD_MARKS:
-        if mark not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
-            yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "pinfold docs troubleshooting")
-    yield from _list_marked_pods(status, "memoryNotPinned", "pods", Severity.WARNING, "pinfold docs memory")
-    yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "pinfold docs resize")
+    for kind in dict.fromkeys(mark["kind"] for pod in status["pods"] for mark in list_marks(pod)):
+        if kind not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
+            manual = "pinfold docs memory" if kind == "memoryNotPinned" else "pinfold docs troubleshooting"
+            yield from _list_marked_pods(status, kind, "pods", Severity.WARNING, manual)
+    resizes = [(pod, pod["resizeMessage"]) for pod in status["pods"] if pod["resizeMessage"]]
+    yield from _list_pods(resizes, "not resized", "pods", Severity.WARNING, "pinfold docs resize")
     disturbed = [
         (pod, f"`pinfold explain {pod['namespace']}/{pod['name']}` shows the cause")
         for pod in attach_measurements_to_pods(status)["pods"]
@@ -298,9 +293,10 @@ def check_pods(status: Status) -> Iterator[CheckResult]:
     yield from _list_pods(rejected, "rejected", "pods", Severity.WARNING, "pinfold docs explain")
 
 
-def _list_marked_pods(status: Status, mark: PodNote, check: str, level: Severity, manual: str) -> list[CheckResult]:
-    marked = [(pod, note) for pod in status["pods"] if (note := get_note(pod, mark))]
-    return _list_pods(marked, _POD_FINDINGS[mark], check, level, manual)
+def _list_marked_pods(status: Status, kind: str, check: str, level: Severity, manual: str) -> list[CheckResult]:
+    marks = [(pod, mark) for pod in status["pods"] for mark in list_marks(pod) if mark["kind"] == kind]
+    causes = [(pod, describe_finding(mark)) for pod, mark in marks]
+    return _list_pods(causes, marks[0][1]["label"], check, level, manual) if marks else []
 
 
 def _list_pods(
@@ -312,7 +308,7 @@ def _list_pods(
     """
     texts = [f"{pod['namespace']}/{pod['name']} {finding}: {format_cause(cause)}" for pod, cause in pods[:_LISTED_PODS]]
     if (more := len(pods) - _LISTED_PODS) > 0:
-        texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {finding}")
+        texts.append(f"{format_count(more, 'more pod')}: {finding}")
     hint = f"run `pinfold status`, and see `{manual}`"
     return [
         CheckResult(check, level, text, hint if number == len(texts) else "") for number, text in enumerate(texts, 1)

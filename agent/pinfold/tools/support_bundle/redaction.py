@@ -50,6 +50,7 @@ _POD_GROUP = re.compile(r"(?<=PodGroup ).+?(?= does not exist| is not preemptibl
 _COMMON_WORDS = frozenset(
     {"cpu", "memory", "pods", "pod", "numa", "node", "default", "request", "requests", "limits", "container"}
 )
+_KEYS_WITH_CGROUP_PATHS = ("notApplied", "unverified", "enforcementReason")
 # Configuration keys whose values may reveal a host or address.
 _ADDRESS_KEYS = frozenset({"url", "server", "host", "address", "name"})
 
@@ -332,8 +333,13 @@ class Redaction:
             **({"cpuPreferences": self._redact_preferences(granted)} if granted else {}),
             **_redact_cgroup_paths(pod),
             **self._redact_claims(pod),
+            **({"findings": list(map(self._redact_finding, pod["findings"]))} if "findings" in pod else {}),
             "containers": containers,
         }
+
+    def _redact_finding(self, finding: Mapping[str, Any]) -> Mapping[str, Any]:
+        message = REDACTED if finding["kind"] in _KEYS_WITH_CGROUP_PATHS else self.text(finding["message"])
+        return {**finding, "message": message, "remedy": self.text(finding["remedy"])}
 
     def _redact_pod_name_and_uid(self, pod: Mapping[str, Any]) -> dict[str, Any]:
         uid = {"uid": self.uid(pod["uid"])} if "uid" in pod else {}
@@ -373,7 +379,7 @@ def _redact_cgroup_paths(entry: Mapping[str, Any]) -> dict[str, str]:
 
     These fields contain cgroup paths, which may include container names.
     """
-    return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
+    return {key: REDACTED for key in _KEYS_WITH_CGROUP_PATHS if entry.get(key)}
 
 
 def _redact_host_isolation(isolation: Mapping[str, Any]) -> Mapping[str, Any]:

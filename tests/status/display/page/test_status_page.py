@@ -5,19 +5,21 @@ import hashlib
 import itertools
 import math
 import re
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.enforcement.rules.verification import NodeVerification
+from pinfold.explain.rules.findings import Finding, FindingKind
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import Pod
 from pinfold.policies.managers import ManagerConfig, start
 from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
 from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from pinfold.status.display.page.style import STYLE
-from pinfold.status.formats.status_json import AgentCondition, Measurements, encode_status
+from pinfold.status.formats.findings import encode_finding
 from pinfold.status.node_view import NodeView
 from pinfold.support.display.html_text import query_value, safe
 from pinfold.topology.discovery import policy_machine
@@ -173,7 +175,7 @@ def test_active_resize_shows_old_and_new_size(sizes: list[tuple[str, str]], chan
 
 def test_unmet_preferences_are_a_mark_like_the_others() -> None:
     status = with_pods(two_sockets(), exclusive("a", 2), exclusive("b", 2)).status()
-    status["pods"][1] = {**status["pods"][1], "unmetPreferences": "no <b>free core"}
+    status["pods"][1]["findings"] = [encode_finding(Finding(FindingKind.UNMET_PREFERENCES, "no <b>free core"))]
     html = render_body(PageContent(status, None, {}, {}))
     page = Outline(html)
     assert pod_rows(html) == ["default/b", "default/a"]
@@ -200,12 +202,7 @@ def test_pinned_pods_come_first_with_one_row_each_and_shared_pods_are_collapsed(
 
 def test_node_without_enforcement_says_so_once_and_has_no_unknown_badge() -> None:
     view = with_pods(two_sockets(), exclusive("db", 2), shared("web"))
-    status = encode_status(
-        view.state,
-        view.managers,
-        AgentCondition(ready=True),
-        measured=Measurements(verification=NodeVerification(disabled="enforcement.backend is none")),
-    )
+    status = replace(view, verification=NodeVerification(disabled="enforcement.backend is none")).status()
     html = render_body(PageContent(status, MACHINE, cpu_owners(view.state, view.managers), pod_colours(view.state)))
     assert "Not enforced: no pod is pinned: enforcement.backend is none" in Outline(html).text
     assert "unknown" not in html
@@ -216,7 +213,7 @@ def test_every_warning_badge_has_its_reason_and_pods_with_one_reason_share_a_lin
     view = with_pods(two_sockets(), exclusive("a", 2), exclusive("b", 2), exclusive("c", 2))
     status = view.status()
     for pod in status["pods"][1:]:
-        pod["unverified"] = "the runtime does not respond"
+        pod["findings"] = [encode_finding(Finding(FindingKind.UNVERIFIED, "the runtime does not respond"))]
     html = render_body(PageContent(status, None, {}, {}))
     assert "unverified default/b , default/c : the runtime does not respond" in Outline(html).text
     assert pod_rows(html) == ["default/b", "default/c", "default/a"]

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.status_keys import NUMAEntry, PodEntry, PodIdentity, PodNote, get_note
+from pinfold.model.status_keys import NUMAEntry, PodEntry, PodIdentity, list_marks
 from pinfold.model.text.kubelet_texts import write_sentences
 from pinfold.model.text.plurals import replace_cores_with_cpus
 from pinfold.status.display.interference import has_interference
 from pinfold.support.display.html_text import query_value, safe
-from pinfold.support.display.table import POD_MARKS
 
-# a pod's status omits the last two keys if they are empty
-PAGE_MARKS: Mapping[PodNote, str] = {
-    **POD_MARKS,
-    "unmetPreferences": "preferences not met",
-    "memoryNotPinned": "memory not pinned",
-}
 _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 
 
@@ -75,7 +68,7 @@ def render_highlight_attributes(key: str, cpus: CPUSet) -> str:
 def render_search_attributes(pod: PodEntry, *extra_keywords: str) -> str:
     """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
     containers = [container["name"] for container in pod["containers"]]
-    marks = [word for mark, word in PAGE_MARKS.items() if get_note(pod, mark)]
+    marks = [mark["label"] for mark in list_marks(pod)]
     marks += ["disturbed"] if has_interference(pod) else []
     return render_keywords(pod, [*containers, pod["qos"], pod["phase"], *marks, *extra_keywords])
 

@@ -5,14 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.status_keys import BlockEntry, ContainerEntry, PodEntry, Status, get_idle_state, get_note
+from pinfold.model.status_keys import (
+    BlockEntry,
+    ContainerEntry,
+    PodEntry,
+    Status,
+    describe_finding,
+    get_idle_state,
+    list_marks,
+)
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import format_count
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.formats.resource_claims import describe_claimed_devices
 from pinfold.status.display.interference import has_interference, summarize_measurement
 from pinfold.status.display.page.elements import (
-    PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,
     render_color_swatch,
@@ -36,8 +43,8 @@ def render_pods(status: Status, colors: Mapping[str, str]) -> str:
         return '<section><h2>Pods</h2><p class="soft">No pods are admitted.</p></section>'
     numa = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     pinned = [_render_pinned_row(pod, colors.get(pod["uid"], ""), numa) for pod in pods if _is_pinned(pod)]
-    waiting = [_render_unpinned_row(pod) for pod in pods if get_note(pod, "waiting")]
-    shared = [_render_unpinned_row(pod, "shared") for pod in pods if not (_is_pinned(pod) or get_note(pod, "waiting"))]
+    waiting = [_render_unpinned_row(pod) for pod in pods if "waiting" in pod]
+    shared = [_render_unpinned_row(pod, "shared") for pod in pods if not (_is_pinned(pod) or "waiting" in pod)]
     content = _render_table(_PINNED_COLUMNS, pinned[:_EXPANDED_PODS]) or '<p class="soft">No pod is pinned.</p>'
     if more := pinned[_EXPANDED_PODS:]:
         content += f'<details id="more-pods"><summary>{len(more)} more</summary>{_render_table(_PINNED_COLUMNS, more)}</details>'
@@ -49,7 +56,7 @@ def render_pods(status: Status, colors: Mapping[str, str]) -> str:
             f"{_render_table(_SHARED_COLUMNS, waiting)}</section>"
         )
     if shared:
-        cpus = status["cpus"]["online" if status["released"] else "shared"]
+        cpus = status["cpus"]["shared"]
         sections += (
             f'<section {_size_name_column(pods)}><details id="shared-pods">'
             f"<summary><h2>Shared pods ({len(shared)})</h2></summary>"
@@ -66,7 +73,7 @@ def _size_name_column(pods: Sequence[PodEntry]) -> str:
 
 
 def _has_problem(pod: PodEntry) -> bool:
-    return has_interference(pod) or any(get_note(pod, mark) for mark in PAGE_MARKS)
+    return has_interference(pod) or bool(list_marks(pod))
 
 
 def _is_pinned(pod: PodEntry) -> bool:
@@ -143,7 +150,7 @@ def _describe_memory(blocks: Sequence[BlockEntry]) -> str:
 
 def _render_unpinned_row(pod: PodEntry, *keywords: str) -> str:
     reason = pod["whyShared"] or next(filter(None, (each["whyShared"] for each in pod["containers"])), "")
-    if get_note(pod, "waiting"):
+    if "waiting" in pod:
         reason = pod["unplaced"]
     return (
         f"<tr {render_search_attributes(pod, *keywords)}>{_render_name_cell(pod)}{_render_cell('qos', pod['qos'])}"
@@ -157,9 +164,9 @@ def _render_badges(pod: PodEntry) -> Iterator[str]:
     for reading in pod["readings"].values():
         if reading["excess"]:
             yield _render_badge("bad", summarize_measurement(reading), "interference on the pod's exclusive CPUs")
-    for mark, word in PAGE_MARKS.items():
-        if get_note(pod, mark):
-            yield _render_badge("bad" if mark == "notApplied" else "warn", word, format_cause(get_note(pod, mark)))
+    for mark in list_marks(pod):
+        tone = "bad" if mark["severity"] == "error" else "warn"
+        yield _render_badge(tone, mark["label"], format_cause(describe_finding(mark)))
     if pod["resize"] != "none":
         yield _render_badge("warn", f"resize {pod['resize']}", format_cause(pod["resizeMessage"]))
     if claimed := pod.get("claimedDevices"):

@@ -15,7 +15,7 @@ from typing import Literal
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import PodRecord
-from pinfold.model.status_keys import NUMAEntry, NUMAMemory, PodEntry, PodNote, Status, get_note
+from pinfold.model.status_keys import NUMAEntry, NUMAMemory, PodEntry, Status, describe_finding
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.status.display.cpu_owners import RESERVED, SHARED
 from pinfold.status.display.interference import (
@@ -25,7 +25,6 @@ from pinfold.status.display.interference import (
     has_interference,
 )
 from pinfold.status.display.page.elements import (
-    PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,
     get_free_amount,
@@ -200,14 +199,12 @@ def _render_interference(pods: Sequence[PodEntry]) -> str:
 
 def _render_warnings(pods: Sequence[PodEntry]) -> str:
     """Render the reason for each amber badge, and for each pod that asks for exclusive CPUs in vain."""
-    words: dict[PodNote, str] = {**PAGE_MARKS, "whyShared": "shared"}
-    del words["notApplied"]
     affected: dict[tuple[str, str], list[str]] = {}  # a failure of the node affects many pods in the same way
     for pod in pods:
-        for mark, word in words.items():
-            if note := get_note(pod, mark):
+        for finding in pod["findings"]:
+            if finding["kind"] == "whyShared" or (finding["severity"] != "note" and finding["kind"] != "notApplied"):
                 link = render_explain_link(pod, safe(format_pod_name(pod)))
-                affected.setdefault((word, note), []).append(link)
+                affected.setdefault((safe(finding["label"]), describe_finding(finding)), []).append(link)
     items = "".join(
         f'<p class="refusal wrap"><span class="pill warn">{word}</span> {", ".join(links)}: {safe(truncate_message(message))}</p>'
         for (word, message), links in affected.items()

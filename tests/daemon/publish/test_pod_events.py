@@ -7,11 +7,13 @@ from dataclasses import replace
 
 import pytest
 
+from pinfold.daemon.publish.pod_events import PodEvents
 from pinfold.model.state import PodPhase, PodProblem, PodRecord
-from pinfold.reconcile.events import PodEvents
-from tests.harness.nodes import named
+from tests.harness.nodes import named, node
 from tests.harness.states import small_state
+from tests.policies.cpu_machines import regular
 
+MANAGERS = node(regular(8))
 FULL, OFFLINE = PodProblem("UnexpectedAdmissionError", "no room"), PodProblem("CPUsOffline", "CPU 3 is offline")
 
 
@@ -54,9 +56,9 @@ def test_unplaced_and_degraded_pods_emit_events(
 def emitted_events(first: PodRecord | None, *then: PodRecord | None) -> list[list[str]]:
     """Return the Events for one pod over a sequence of records."""
     states = [replace(small_state(), pods={"db": each} if each is not None else {}) for each in (first, *then)]
-    events = PodEvents(states[0])
+    events = PodEvents(MANAGERS, states[0])
     return [
-        [f"{each.reason}{'!' if each.warning else ''} {each.message}" for each in events.update(state)]
+        [f"{each.reason}{'!' if each.warning else ''} {each.message}" for each in events.update(MANAGERS, state)]
         for state in states[1:]
     ]
 
@@ -91,17 +93,18 @@ def test_unplaced_and_degraded_events_are_independent() -> None:
 
 def test_unplaced_event_is_emitted_while_container_is_being_created():
     state = replace(small_state(), pods={"db": record(FULL, phase=PodPhase.ADMITTED)})
-    events = PodEvents(state)
+    events = PodEvents(MANAGERS, state)
     reasons = [
-        [each.reason for each in events.update(state, frozenset(created))] for created in ([], ["db"], ["db"], [])
+        [each.reason for each in events.update(MANAGERS, state, created=frozenset(created))]
+        for created in ([], ["db"], ["db"], [])
     ]
     assert reasons == [[], ["Unplaced"], [], []]
     placed = replace(state, pods={"db": record(phase=PodPhase.ADMITTED)})
-    assert [each.reason for each in events.update(placed)] == ["Placed"]
+    assert [each.reason for each in events.update(MANAGERS, placed)] == ["Placed"]
 
 
 @pytest.mark.parametrize(("now", "expected"), [(record(FULL), ["Unplaced"]), (record(), ["Placed"])])
 def test_already_unplaced_pod_is_reported_once_after_agent_start(now, expected):
-    events = PodEvents(replace(small_state(), pods={"db": record(FULL)}), repeat_unplaced=True)
+    events = PodEvents(MANAGERS, replace(small_state(), pods={"db": record(FULL)}), repeat_unplaced=True)
     state = replace(small_state(), pods={"db": now})
-    assert [each.reason for each in (*events.update(state), *events.update(state))] == expected
+    assert [each.reason for each in (*events.update(MANAGERS, state), *events.update(MANAGERS, state))] == expected

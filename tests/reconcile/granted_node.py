@@ -7,26 +7,25 @@ from dataclasses import replace
 from pinfold.daemon.publish.pod_events import PodEvents
 from pinfold.enforcement.rules.intents import CgroupOptions, intent
 from pinfold.model.devices import NodeDevices
-from pinfold.model.state import PodProblem, Resize, State
+from pinfold.model.state import PodProblem, Resize
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.grants import fresh
-from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import cpus_of, named, node
 from tests.harness.pods import guaranteed
-from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
+from tests.reconcile.deciding import DecidingNode
 from tests.reconcile.resizing import capacity
 
 GPU = "example.com/gpu"
 
 
-class Node:
+class Node(DecidingNode):
     """A node with CPUs 0-3 on NUMA node 0 and 4-7 on NUMA node 1. CPU 0 is reserved."""
 
     def __init__(self, policy="single-numa-node", topology=None, **config):
-        self.managers = node(topology or regular(8, numa=2), topology_policy=policy, memory_gib=8, **config)
-        self.state, self.pods, self.gpus, self.now = State(EPOCH, grants=fresh(self.managers)), {}, {}, 0.0
+        managers = node(topology or regular(8, numa=2), topology_policy=policy, memory_gib=8, **config)
+        super().__init__(managers, capacity("cpu=64"))
+        self.pods, self.gpus, self.now = {}, {}, 0.0
         self._events, self.events = PodEvents(self.managers, self.state), []
         self.instances = {}
 
@@ -50,7 +49,7 @@ class Node:
         seen = Observation(
             list(self.pods.values()), now_seconds=self.now, devices=devices, instances=self.instances, **seen
         )
-        self.state = decide(self.managers, capacity("cpu=64"), self.state, seen, {}, retry=True).state
+        self.decide(seen, retry=True)
         self.events += [(each.reason, each.warning) for each in self._events.update(self.managers, self.state)]
 
     @property

@@ -8,19 +8,18 @@ from typing import Any
 
 from pinfold.model.pod import Container, Pod, PodCondition, ResourceRequirements
 from pinfold.model.quantity import Quantity
-from pinfold.model.state import PodRecord, State
+from pinfold.model.state import PodRecord
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.resize.state import Actuation, conditions
-from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import Decision, Observation, RejectedPod
+from pinfold.reconcile.decide import settle
+from pinfold.reconcile.observation import Decision, Observation
 from pinfold.topology.machine import CPUTopology
 from tests.harness.nodes import named, node
 from tests.harness.pods import amounts, app
-from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
+from tests.reconcile.deciding import DecidingNode
 
 EXCLUSIVE = {
     "InPlacePodVerticalScalingExclusiveCPUs": True,
@@ -36,14 +35,12 @@ def capacity(allocatable: str) -> NodeCapacity:
     return NodeCapacity(values, values)
 
 
-class Node:
+class Node(DecidingNode):
     """A test node with pods by name. `reconcile` decides on the desired pods, and `kernel` simulates the cgroup writes."""
 
     def __init__(self, managers: Managers, node: NodeCapacity) -> None:
-        self.managers, self.node = managers, node
-        self.state = State(EPOCH, grants=fresh(managers))
+        super().__init__(managers, node)
         self.wanted: dict[str, Pod] = {}
-        self.refused: Mapping[str, RejectedPod] = {}
         self.now = 0.0
 
     def want(self, *pods: Pod) -> list[Decision]:
@@ -59,9 +56,7 @@ class Node:
     def reconcile(self, *, retry: bool = False) -> list[Decision]:
         self.now += 1
         seen = Observation([DesiredPod(pod) for pod in self.wanted.values()], now_seconds=self.now)
-        plan = decide(self.managers, self.node, self.state, seen, self.refused, retry=retry)
-        self.state, self.refused = plan.state, plan.refused
-        return list(plan.decisions)
+        return self.decide(seen, retry=retry)
 
     def kernel(self, errors: Mapping[str, str] | None = None, unsettled: str = "") -> list[Decision]:
         """Simulate the cgroup writes: all sizes are applied, except those of the given pods."""

@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 import pytest
 
 from pinfold.model.pod import Pod
-from pinfold.model.state import PodPhase, Resize, ResizeState, State
+from pinfold.model.state import PodPhase, Resize, ResizeState
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.grants import fresh
 from pinfold.policies.managers import Managers
 from pinfold.policies.resize.state import Actuation, effective_requests
-from pinfold.reconcile.decide import decide, settle
-from pinfold.reconcile.observation import Decision, DecisionKind, Observation
+from pinfold.reconcile.decide import settle
+from pinfold.reconcile.observation import DecisionKind, Observation
 from tests.harness.nodes import cpus_of, memory_of, named, node
 from tests.harness.pods import app, guaranteed, init, spelt
-from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
 from tests.policies.nodes import machine, managers
+from tests.reconcile.deciding import DecidingNode
 from tests.reconcile.kubelet_node import CAPACITY
 
 
-@dataclass
-class Node:
+class Node(DecidingNode):
     """A node with eight CPUs (CPU 0 reserved), and the pods that its kubelet lists."""
 
-    managers: Managers = field(default_factory=lambda: node(regular(8)))
-    state: State = field(default_factory=lambda: State(EPOCH))
-    refused: dict[str, object] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self.state = replace(self.state, grants=fresh(self.managers))
+    def __init__(self, managers: Managers | None = None) -> None:
+        super().__init__(managers or node(regular(8)), CAPACITY)
 
     def reconcile(
         self, *wanted: DesiredPod, silent: str = "", alive: str = "", paused: bool = False, retry: bool = False
@@ -39,10 +33,7 @@ class Node:
         seen = Observation(
             wanted, frozenset(silent.split()), frozenset((uid, "") for uid in alive.split()), (), 1.0, None, paused
         )
-        plan = decide(self.managers, CAPACITY, self.state, seen, {}, retry=retry)
-        self.state = plan.state
-        self.last: tuple[Decision, ...] = plan.decisions
-        return [(each.event, each.pod.name) for each in plan.decisions]
+        return [(each.event, each.pod.name) for each in self.decide(seen, retry=retry)]
 
     @property
     def cpus(self) -> str:
@@ -76,7 +67,7 @@ def test_pod_that_does_not_fit_runs_unplaced_in_shared_pool() -> None:
     assert mark is not None
     assert mark.reason == "UnexpectedAdmissionError"
     assert "requested=4, available=2" in mark.message
-    unplaced = here.last[1]
+    unplaced = here.plan.decisions[1]
     assert unplaced.reason == mark.reason
     assert mark.message == f"not enough cpus available to satisfy request: requested=4, available=2 ({unplaced.hint})"
     assert here.cpus == "a/app=1-5 shared=0,6-7"
@@ -133,7 +124,7 @@ def test_terminating_pod_keeps_cpus_until_containers_stop() -> None:
     here.reconcile(listed("a", "2", running="app"))
     assert here.state.pods["a"].phase is PodPhase.RUNNING
     assert here.reconcile(listed("a", "2", deleted="2026-01-01T00:00:00Z")) == [(DecisionKind.TERMINATING, "a")]
-    assert here.last[0].message == "the pod keeps its allocation until its containers have stopped"
+    assert here.plan.decisions[0].message == "the pod keeps its allocation until its containers have stopped"
     assert here.reconcile(alive="a") == []
     assert here.cpus == "a/app=1-2 shared=0,3-7"
     assert here.reconcile() == [(DecisionKind.RELEASED, "a")]
@@ -292,7 +283,7 @@ def test_paused_agent_makes_no_exclusive_allocations() -> None:
     ours = DesiredPod(named("ours", guaranteed("1")), "manifests")
     happened = here.reconcile(listed("a", "2"), ours, listed("shared"), paused=True)
     assert happened == [(DecisionKind.UNPLACED, "a"), (DecisionKind.REFUSED, "ours"), (DecisionKind.ADMITTED, "shared")]
-    assert {each.reason for each in here.last if each.reason} == {"Paused"}
+    assert {each.reason for each in here.plan.decisions if each.reason} == {"Paused"}
     assert here.cpus == "shared=0-7"
     assert here.reconcile(listed("a", "2"), listed("shared"), paused=True, retry=True) == []
     assert here.reconcile(listed("a", "2"), listed("shared"), retry=True) == [(DecisionKind.PLACED, "a")]

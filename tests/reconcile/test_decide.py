@@ -101,7 +101,7 @@ def test_restart_at_any_point_yields_same_state() -> None:
 def test_first_failed_check_determines_rejection_reason(pod: Pod, reason: str) -> None:
     room = NodeCapacity({}, {**ROOM.allocatable, "cpu": Quantity.of(7)})
     here = Node(room=room)
-    verdict = admit_pod(snapshot_of(here.managers, here.room, here.state), pod)
+    verdict = admit_pod(snapshot_of(here.managers, here.node, here.state), pod)
     assert verdict.reason == reason
     assert verdict.rule
     assert verdict.grants is here.state.grants

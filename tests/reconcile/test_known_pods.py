@@ -27,7 +27,7 @@ def test_a_pod_keeps_its_grant_until_its_containers_have_stopped() -> None:
     here = Node()
     here.reconcile(A)
     seen = Observation(alive=frozenset({("a", "app")}))
-    (terminating,) = decide(here.managers, here.room, here.state, seen, {}).decisions
+    (terminating,) = decide(here.managers, here.node, here.state, seen, {}).decisions
     assert terminating.message == "waiting for the pod's containers to stop"
     assert here.reconcile(alive=seen.alive) == "terminating a"
     assert here.reconcile(alive=frozenset({("a", "app")})) == ""
@@ -72,11 +72,10 @@ def test_unknown_pod_without_containers_loses_allocation() -> None:
     here = Node()
     here.reconcile(A, B)
     here.state = replace(here.state, pods={"b": here.state.pods["b"]})
-    plan = decide(here.managers, here.room, here.state, Observation([DesiredPod(B)], cgroups_seen=True), {})
-    (released,) = plan.decisions
+    assert here.reconcile(B, cgroups_seen=True) == "released a"
+    (released,) = here.plan.decisions
     assert (released.event, released.pod.uid, released.pod.name) == (DecisionKind.RELEASED, "a", "a")
     assert released.message == "no pod source reports the pod, and it has no running containers"
-    assert here.adopt(plan) == "released a"
     assert here.cpus == "b/app=3-6 shared=0-2,7"
 
 

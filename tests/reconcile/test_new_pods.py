@@ -139,7 +139,7 @@ def test_rejected_pod_is_not_retried_without_changes() -> None:
     assert here.reconcile(A, B, C) == ""
     assert here.refused["default/c"] is before
     seen = Observation([DesiredPod(A), DesiredPod(B), DesiredPod(C)])
-    assert decide(here.managers, here.room, here.state, seen, here.refused).refused["default/c"] is before
+    assert decide(here.managers, here.node, here.state, seen, here.refused).refused["default/c"] is before
 
 
 def test_alternating_rejection_reasons_are_logged_once_each() -> None:

@@ -51,7 +51,7 @@ def reports_by_step() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
             )
         silent = frozenset({"kubelet"} if pods is None else ())
         here.reconcile(*listed.build_source_view(0.0).wanted, alive=alive, cgroups_seen=True, silent_sources=silent)
-        report = maker.report(here.state, here.managers, here.room, 0.0)
+        report = maker.report(here.state, here.managers, here.node, 0.0)
         found.setdefault(step, []).append({pod.name: pod for pod in report.pods.values()})
     return found
 

@@ -8,33 +8,31 @@ import click
 import pytest
 
 from pinfold.commands.status import format_node_status
-from pinfold.model.state import Resize, ResizeState, State
+from pinfold.model.state import Resize, ResizeState
 from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus
 from pinfold.pods.desired import DesiredPod
-from pinfold.policies.grants import fresh
 from pinfold.policies.resize_reservations import effective_reservations
-from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from pinfold.status.formats.status_json import encode_status
 from tests.harness.nodes import GIB, named, node
 from tests.harness.pods import app, guaranteed, init, sized
-from tests.harness.states import EPOCH
 from tests.policies.cpu_machines import regular
+from tests.reconcile.deciding import DecidingNode
 from tests.reconcile.resizing import EXCLUSIVE, capacity
 
 
-class Node:
+class Node(DecidingNode):
     def __init__(self, policy="single-numa-node", source="kubelet", **config):
         config = {"memory_policy": "Static", "feature_gates": EXCLUSIVE, **config}
-        self.managers, self.source = node(regular(16, numa=2), topology_policy=policy, **config), source
-        self.state, self.pods, self.now = State(EPOCH, grants=fresh(self.managers)), {}, 0.0
+        super().__init__(node(regular(16, numa=2), topology_policy=policy, **config), capacity("cpu=15 memory=127Gi"))
+        self.source, self.pods, self.now = source, {}, 0.0
 
     def put(self, name, *containers, priority=None, resources=None, resize=Resize()):  # noqa: B008
         pod = replace(named(name, *containers, resources=resources), priority=priority)
         self.pods[name] = DesiredPod(pod, self.source, resize=resize)
         self.now += 1
         seen = Observation(list(self.pods.values()), now_seconds=self.now)
-        self.state = decide(self.managers, capacity("cpu=15 memory=127Gi"), self.state, seen, {}, retry=True).state
+        self.decide(seen, retry=True)
 
     def reserved(self):
         """Return the CPUs, and the GiB by NUMA node, of each reservation in their order."""

@@ -8,7 +8,6 @@ from typing import Any
 from pinfold.model.pod import Pod
 from pinfold.model.state import ResizeState
 from pinfold.pods.desired import DesiredPod
-from pinfold.reconcile.decide import decide
 from pinfold.reconcile.observation import Observation
 from tests.harness.nodes import named, node
 from tests.harness.pods import app, guaranteed, sized
@@ -35,9 +34,8 @@ def reconcile_and_describe(here: Node, *, retry: bool = False, **seen: Any) -> l
     """
     wanted = [DesiredPod(pod) for pod in here.wanted.values()]
     observation = Observation(wanted, now_seconds=here.now + 1, **seen)
-    plan = decide(here.managers, here.node, here.state, observation, here.refused, retry=retry)
-    here.state, here.refused = plan.state, plan.refused
-    return [" ".join(filter(None, (each.event, each.pod.name, each.reason))) for each in plan.decisions]
+    decisions = here.decide(observation, retry=retry)
+    return [" ".join(filter(None, (each.event, each.pod.name, each.reason))) for each in decisions]
 
 
 def test_deferred_resize_is_retried_when_resources_may_have_changed() -> None:

@@ -2,6 +2,8 @@
 
 import resource
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -62,6 +64,18 @@ def test_partial_last_line_is_truncated(tmp_path, torn):
         stream.write(torn)
     decide(tmp_path, "b")
     assert kinds(tmp_path / CURRENT) == ["topology", "reconciliation"] * 2
+
+
+@pytest.mark.parametrize("clear", [Path.unlink, partial(Path.write_bytes, data=b"")], ids=["removed", "emptied"])
+def test_log_that_was_cleared_while_the_agent_runs_replays(tmp_path, clear):
+    log = DecisionLog(tmp_path, 1 << 20)
+    with started(tmp_path / "state") as state_manager:
+        reconcile(state_manager, pod("a", cpu="1"))
+        log.record(state_manager.drain_rounds())
+        clear(tmp_path / CURRENT)
+        reconcile(state_manager, pod("a", cpu="1"), pod("b", cpu="1"))
+        log.record(state_manager.drain_rounds())
+    assert kinds(tmp_path / CURRENT) == ["topology", "reconciliation"]
 
 
 def test_full_file_is_rotated(tmp_path):

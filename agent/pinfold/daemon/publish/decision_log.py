@@ -32,9 +32,7 @@ class DecisionLog:
         self._directory = directory
         self._max_file = max_bytes // 2
         self._encoder = RoundEncoder()
-        self._last: tuple[Machine, str] | None = (
-            None  # the machine and the ID of the record that the next one may follow
-        )
+        self._last: tuple[Machine, str] | None = None  # the machine and ID of the record that the next one may follow
         self._written = 0
         self._known = False  # whether `_written` matches the file; false after a start or a failed write
         self.problem = ""
@@ -42,7 +40,7 @@ class DecisionLog:
     def record(self, rounds: Sequence[DecisionRound]) -> None:
         """Log these rounds of decisions."""
         try:
-            if not self._known:
+            if not self._known or self._read_size() != self._written:  # someone may have removed or emptied the file
                 self._truncate_partial_line()
             self._known = False  # after any error, the encoder may be ahead of the file
             for each in rounds:
@@ -55,6 +53,12 @@ class DecisionLog:
             self.problem = f"{self._directory / CURRENT}: {error.strerror}"
         else:
             self.problem, self._known = "", True
+
+    def _read_size(self) -> int:
+        try:
+            return (self._directory / CURRENT).stat().st_size
+        except FileNotFoundError:
+            return 0
 
     def _encode(self, made: DecisionRound) -> bytes:
         machine, after = made.managers.machine, made.plan.state

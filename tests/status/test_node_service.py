@@ -179,6 +179,11 @@ def test_explain_checks_the_workloads_of_a_manifest_or_fails(served: Served) -> 
     assert refusal.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
+@pytest.mark.parametrize("manifest", [b"", b"---\n# a chart without objects\n"])
+def test_empty_manifest_has_no_explanations(served: Served, manifest: bytes) -> None:
+    assert not served.client.stub.Explain(v1.ExplainRequest(manifest=manifest)).explanations
+
+
 def test_pods_explained_together_compete_for_resources(served: Served) -> None:
     room = {**CAPACITY.allocatable, **amounts("pods=2")}
     served.show(replace(with_pods(served.view, shared("here")), capacity=replace(CAPACITY, allocatable=room)))

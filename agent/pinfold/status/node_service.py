@@ -38,7 +38,7 @@ from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.occupancy.rules.values import Occupancy
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifests import ManifestError, decode_manifests
-from pinfold.pods.formats.workloads.pod_templates import PodTemplate, decode_templates
+from pinfold.pods.formats.workloads.pod_templates import NoPodError, PodTemplate, decode_templates
 from pinfold.proto import node_v1_pb2 as v1
 from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
@@ -477,6 +477,8 @@ def _decode_requested_pods(view: NodeView, manifest: bytes) -> tuple[Sequence[De
     try:
         decoded = decode_templates(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
         described, errors = decoded.templates, decoded.errors
+    except NoPodError:  # an empty manifest is valid
+        return [], []
     except ManifestError as error:
         found = decode_manifests(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
         if found.problems:

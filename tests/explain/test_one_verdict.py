@@ -15,6 +15,7 @@ from functools import partial
 import pytest
 from click.testing import CliRunner
 
+from pinfold.checkpoints.store import NAME
 from pinfold.client import connect
 from pinfold.commands.declarations import explain
 from pinfold.daemon.control.server import ControlServer
@@ -36,6 +37,7 @@ from pinfold.support.servers.sockets import SocketAccess
 from pinfold.tools.kubectl.rules.fit import FitVerdict, evaluate_workload_fit
 from pinfold.tools.kubectl.rules.workloads import WorkloadError
 from tests.daemon.simulation import Simulation
+from tests.daemon.state_files import newer_copy
 from tests.harness.sysfs_devices import add_devices
 from tests.occupancy.cluster.agents import NOW, Worker
 from tests.parts.teams.queued_host import LABEL, QueuedHost, queue
@@ -156,10 +158,16 @@ class Node:
         agent.start()
         stack.callback(agent.kill)
         stack.enter_context(ControlServer(folder / "control", lambda method, params, _: agent.call(method, **params)))
-        service = NodeService(loop, SocketAccess(folder / "node"), agent.views, "n1")
+        self._loop, self._serving = loop, stack.enter_context(ExitStack())
+        self.serve()
+
+    def serve(self):
+        """Start the node service of the agent that runs now."""
+        self._serving.close()
+        service = NodeService(self._loop, SocketAccess(self.folder / "node"), self.agent.views, "n1")
         service.start()
-        stack.callback(service.stop)
-        self.stub = stack.enter_context(connect(folder / "node")).stub
+        self._serving.callback(service.stop)
+        self.stub = self._serving.enter_context(connect(self.folder / "node")).stub
 
     def view(self):
         cache = PodCache(self.name)
@@ -333,6 +341,66 @@ def test_earlier_files_take_room_from_later_ones(start, mode):
         node.put(document)
     assert predicted == list(map(node.get_verdict, "abc"))
     assert not predicted[-1][0]
+
+
+def fill_disk(node):
+    node.agent.disk.fault = "full"
+    node.put(pod("first", "100m"))
+
+
+def start_with_newer_state(node):
+    path = node.agent.directory / NAME
+    path.write_bytes(newer_copy(path, understood=True))
+    node.agent.restart()
+    node.serve()
+
+
+@pytest.mark.parametrize(("stall", "cause"), [(fill_disk, "No space left"), (start_with_newer_state, "schema")])
+def test_agent_that_cannot_save_admits_and_resizes_no_manifest_pod(start, stall, cause):
+    node = start(Mode())
+    node.put(pod("db", "2"))
+    stall(node)
+    before = node.agent.state
+    for document, resize in ((pod("web", "2"), None), (pod("shared", "500m"), None), (pod("db", "3"), "deferred")):
+        (explanation,) = node.explain(document)
+        node.put(document)
+        assert node.agent.state is before
+        assert (explanation["admitted"], explanation["reason"], explanation["resize"]) == (False, "Paused", resize)
+        assert cause in explanation["message"]
+        assert "pause --off" not in explanation["hint"]
+    assert node.run_explain("db")[0]["admitted"]
+
+
+def test_cluster_and_explain_agree_on_an_agent_that_cannot_save(start):
+    node = start(Mode(on_kubernetes=True))
+    fill_disk(node)
+    for cpu, runs in (("2", False), ("500m", True)):
+        assert node.explain(pod("web", cpu))[0]["admitted"] == node.ask_cluster(pod("web", cpu))[0] == runs
+    node.agent.heal()
+    node.agent.notify()
+    check_new_pod(node, pod("web", "2"))
+
+
+def test_slow_disk_only_delays_an_admission(start):
+    node = start(Mode())
+    node.agent.disk.fault = "slow"
+    node.put(pod("first", "100m"))
+    (explanation,) = node.explain(pod("db", "2"))
+    node.put(pod("db", "2"))
+    node.agent.heal()
+    assert to_verdict(explanation) == node.get_verdict("db")
+
+
+@pytest.mark.parametrize(("command", "file"), [("pause", NAME), ("release", "")])
+def test_explain_without_an_agent_follows_the_mode_of_a_saved_state(start, command, file):
+    node = start(Mode())
+    node.put(pod("db", "2"))
+    node.agent.call(command, on=True, apply=True)
+    offline = ("--config", node.folder / "config.yaml", "--state", node.agent.directory / file)
+    for document in (pod("web", "2"), pod("db", "2")):
+        (expected,) = node.explain(document)
+        (found,) = node.run_explain(node.folder / "draft-0.json", *offline)
+        assert to_verdict(found) == to_verdict(expected)
 
 
 def test_pod_that_is_a_helm_hook_takes_no_room(start):

@@ -423,6 +423,7 @@ class Daemon:
         publisher = self._outputs.publisher
         with self._problems.step("publish"):
             publisher.publish_podresources(self._state_manager.state, self._state_manager.managers)
+            self._status.stall = str(self._desired.find_stall() or "")
             view = self._status.build_view()
             with self._problems.catching_errors("decision"):
                 created = self._gate.reported.created if self._gate is not None else frozenset()

@@ -63,6 +63,7 @@ class NodeStatus:
         self._recovery_problem: Problem | None = None
         self.seen = Observation()  # the inputs of the last decision
         self.follows_pods = False  # whether that decision was saved, and knew the pods of all sources
+        self.stall = ""  # why the agent decides on no pod now
         self.mispinned = 0  # cgroups that differed from the state after the last enforcement
         self._waiting = WaitingPods(
             state_manager.managers,
@@ -133,6 +134,7 @@ class NodeStatus:
             devices=manager.devices,
             misaligned=manager.misaligned,
             follows_pods=self.follows_pods,
+            stall=self.stall,
             mispinned=self.mispinned,
             late_starts=self._late_starts,
             held=find_held_pods(manager.state, () if gate is None else gate.reported.held),

@@ -59,6 +59,7 @@ class NodeView(AgentRuntimeStatus):
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
     follows_pods: bool = True  # False if `state` may have pods that have ended
+    stall: str = ""  # why the agent decides on no pod now
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
@@ -135,6 +136,7 @@ class NodeView(AgentRuntimeStatus):
             capacity=self.capacity,
             state=self.saved or self.state,
             suspension=self.suspension,
+            stall=self.stall,
             hugepages=hugepages,
             is_paused=self.paused,
             is_standalone=self.has_manifests or not self.capacity.has_kubelet,

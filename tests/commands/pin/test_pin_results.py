@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import logging
 import os
 from collections import Counter
@@ -30,6 +31,11 @@ def host(tmp_path):
 def history(host):
     with History(host) as made:
         yield made
+
+
+def pod(name, cpu):
+    container = {"name": "app", "image": "example", "resources": {"limits": {"cpu": cpu, "memory": "64Mi"}}}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}}
 
 
 def read_nodes(history, *names):
@@ -276,6 +282,18 @@ def test_a_pin_that_keeps_its_size_fails_if_its_new_allocation_cannot_be_saved(h
         with pytest.raises(AgentError, match="No space left on device"):
             host.pin("db", **options)
         assert host.files() == files
+
+
+def test_a_pin_gets_the_error_of_an_agent_that_cannot_save_until_it_can(history, monkeypatch):
+    host = history.host
+    with monkeypatch.context() as patch:
+        fill_disk(patch, host.folder / "state")
+        (host.manifests / "web.json").write_text(json.dumps(pod("web", "100m")))
+        host.look()
+        with pytest.raises(AgentError, match="No space left on device") as raised:
+            host.pin("db", cpu="1")
+    assert (raised.value.exit_status, raised.value.hint.startswith("free up space on ")) == (3, True)
+    assert host.pin("db", cpu="1")[0].startswith("db.service: exclusive CPU")
 
 
 @pytest.mark.parametrize("directory", ["manifests", "system", "state"])

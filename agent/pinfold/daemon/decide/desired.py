@@ -152,6 +152,17 @@ class DesiredSettings:
         mode = [f"mode {self._mode}"] if self.is_mode_pending else []
         return " and ".join(rules + mode)
 
+    def find_stall(self) -> AgentError | None:
+        """Return why the agent decides on no pod now; None if it does. A write that is only slow just delays a decision."""
+        manager = self._state_manager
+        if manager.is_write_in_progress:
+            return None
+        if error := manager.frozen or manager.write_error:
+            return error
+        if pending := self.pending_description:
+            return AgentError(f"not applied yet: {pending}", hint="fix the problems that `pinfold status` lists")
+        return None
+
     def build_pending_error(self) -> ChangePendingError:
         """Return the error that tells the client that its change was accepted but is not applied yet."""
         cause = self._state_manager.write_error or "see `pinfold status`"

@@ -244,6 +244,10 @@ class ControlMethods:
         """Return the slice of a pin, and what `pinfold pin` needs for its checks. `uid` may be empty."""
         if not isinstance(uid := params.get("uid"), str):
             raise ControlRequestError("pin-slice requires uid", hint=_MATCH_VERSIONS)
+        if self.desired.find_stall() is not None:
+            self.reconcile()  # the cause may be gone
+        if (stall := self.desired.find_stall()) is not None:  # the preview would blame the pin
+            raise stall.with_traceback(None)
         units = self.list_units() if uid else ()
         return {
             "slice": require_workload_slices(self.enforcement).slice_path(uid).name,

@@ -44,10 +44,11 @@ from pinfold.policies.pods.cpu_preferences import valid_preferences, with_grante
 from pinfold.policies.pods.foreign_annotations import describe_ignored_annotations
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
+from pinfold.policies.rejection import PAUSED
 from pinfold.policies.resize.state import same_sizes
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.reconcile.beside_kubelet import unplaced
-from pinfold.reconcile.devices.assigned import devices_for_admission
+from pinfold.reconcile.devices.assigned import asks_for_a_place, devices_for_admission
 from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import DUPLICATE_UID, describe_duplicate_uid
 from pinfold.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
@@ -165,7 +166,11 @@ def try_manifest(node: NodeSnapshot, inventory: DeviceInventory, desired: Desire
         queue = node.queues.check_edit(node.state, here, desired)
     notes += [*preview.notes, *queue.notes(), *_collect_pod_warnings(managers, pod)]
     notes += _note_memory_group(describe_running_split(managers, preview.state, record, node.devices))
-    return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
+    run = DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
+    is_standalone = not admitted_by_kubelet(here.source)
+    if not _is_stalled(node, run, is_standalone=is_standalone):
+        return run
+    return replace(_as_stalled(node, run), resize=ResizeOutcome.DEFERRED if is_standalone else ResizeOutcome.DEGRADED)
 
 
 def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
@@ -283,7 +288,24 @@ def _try_admission(
     # cannot clash with a Pod's name
     named = pod if template is None else replace(pod, name=template.name)
     record = PodRecord(named, fingerprint=desired.fingerprint)
-    return DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+    run = DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+    return _as_stalled(node, run) if _is_stalled(node, run, is_standalone=node.is_standalone) else run
+
+
+def _is_stalled(node: NodeSnapshot, run: DryRun, *, is_standalone: bool) -> bool:
+    """Return whether a pod that has room waits for a stalled agent. A kubelet runs a shared pod without a decision."""
+    if not node.stall or not run.verdict.has_room:
+        return False
+    return is_standalone or asks_for_a_place(node.managers, run.derivation.pod)
+
+
+def _as_stalled(node: NodeSnapshot, run: DryRun) -> DryRun:
+    """Reject the pod with the reason that the node's annotation gives to the extender and to `kubectl pinfold fit`."""
+    message = f"the agent cannot decide on any pod now: {node.stall}"
+    hint = "fix the problems that `pinfold status` lists"
+    verdict = AdmissionResult(False, node.state.grants, run.verdict.claims, PAUSED, message, hint)
+    derivation = _as_rejected(run.derivation, verdict, "a decision takes effect only after it is saved")
+    return replace(run, verdict=verdict, derivation=derivation, inventory=None, replicas=None)
 
 
 def _without_replaced_pod(node: NodeSnapshot, record: PodRecord) -> NodeSnapshot:

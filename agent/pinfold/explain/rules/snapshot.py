@@ -28,11 +28,10 @@ class NodeSnapshot(AdmissionNode):
 
     capacity: NodeCapacity  # a manifest has not passed a kubelet's check yet
     suspension: SharingReason | None  # why the allocations of `state` are not in force; they still decide a trial
+    stall: str  # why the agent decides on no pod now, such as a state that it cannot save; "" if it does
     devices: NodeDevices
     rejected: tuple[RejectedPod, ...]  # the pods that wait for room
-    releasable: tuple[
-        str, ...
-    ]  # UIDs of the pods that give way to any other: pins without a unit, and force-deleted pods
+    releasable: tuple[str, ...]  # UIDs of the pods that give way to any other: see `Observation.releasable`
     queue_label: str
     queues: QueuePreview | None  # None if no queue is checked
     locate_device: Callable[[DesiredPod], DesiredPod] = field(compare=False)  # resolves a `near=` preference

@@ -56,9 +56,11 @@ def exclusive_requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveReques
     exclusive CPUs only if the pod-level CPU request also qualifies for exclusive CPUs.
     """
     asked = exclusive_requests(pod, managers.gates)
+    if not asked.pod_level:
+        return asked
     if managers.effective_scope is not TopologyScope.POD:
         return replace(asked, pod_cpus=0, pod_memory=None)
-    return replace(asked, cpus={}) if asked.pod_level and not asked.pod_cpus else asked
+    return asked if asked.pod_cpus else replace(asked, cpus={})
 
 
 def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:

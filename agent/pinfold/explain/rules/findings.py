@@ -142,7 +142,8 @@ def _diagnose(
 ) -> Iterator[Finding]:
     """A finding without a message does not apply."""
     pod, uid = record.pod, record.pod.uid
-    if verdicts := facts.verification.by_pod.get(uid):
+    verdicts = facts.verification.by_pod.get(uid, {})
+    if any(verdict.reason for verdict in verdicts.values()):
         yield Finding(FindingKind.NOT_APPLIED, format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED))
         yield Finding(FindingKind.UNVERIFIED, format_container_reasons(verdicts, EnforcementStatus.UNKNOWN))
     if uid in facts.held:
@@ -163,8 +164,8 @@ def _diagnose(
         yield _split_remedy(FindingKind.UNMET_PREFERENCES, unmet)
     if uid in facts.limit_sharers:
         yield Finding(FindingKind.LOWERED_QUOTAS, describe_lowered_limits(pod, grants.cpu.entries[uid]))
-    if advice is not None:
-        yield Finding(FindingKind.SPLIT, describe_running_split(managers, advice.state, record, facts.devices))
+    if advice is not None and (split := describe_running_split(managers, advice.state, record, facts.devices)):
+        yield Finding(FindingKind.SPLIT, split)
 
 
 def _diagnose_size(managers: Managers, record: PodRecord, advice: Advice | None) -> Iterator[Finding]:

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from pinfold.model.isolation import Isolation
 from pinfold.model.pod import (
     CPU,
     MEMORY,
@@ -30,9 +29,8 @@ from pinfold.model.pod import (
 from pinfold.model.quantity import ZERO, Quantity
 from pinfold.model.state import Grants, PodPhase, PodRecord
 from pinfold.policies.admission.earlier_pins import advise_on_pin
-from pinfold.policies.allocation.container_resources import placements
 from pinfold.policies.cpumanager.static import exclusive_cpus
-from pinfold.policies.eligibility import exclusive_requests, exclusive_requests_in_scope
+from pinfold.policies.eligibility import exclusive_requests, exclusive_requests_in_scope, has_slice
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.managers import Managers, why_nothing_is_pinned
 from pinfold.policies.memorymanager.tables import blocks_by_owner
@@ -135,7 +133,7 @@ def find_unexpected_sharing(
 ) -> SharingReason | None:
     """Return why a running pod that appears to request exclusive CPUs has none, unless that is shown elsewhere."""
     pod = record.pod
-    if grants.cpu.held_by(pod.uid) or not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))):
+    if not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))) or grants.cpu.held_by(pod.uid):
         return None
     reasons = find_sharing_reasons(pod, managers, (record, grants), suspension)
     for reason in reasons.values():
@@ -161,7 +159,8 @@ def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> Shari
 
 def appears_to_request_exclusive_cpus(resources: ResourceRequirements) -> bool:
     """Return whether the resources appear intended for exclusive CPUs: the CPU request is at least 1 and equals the limit."""
-    return _cpu_request(resources).number >= 1 and _cpu_request(resources) == resources.limits.get(CPU)
+    limit = resources.limits.get(CPU)
+    return limit is not None and limit.number >= 1 and limit == _cpu_request(resources)
 
 
 def _list_resources(pod: Pod) -> list[ResourceRequirements]:
@@ -437,7 +436,6 @@ def _reasons_for_running_pod(
     The allocation may reflect an earlier configuration, because configuration changes apply only to new pods.
     """
     pod, mark = record.pod, record.unplaced or record.degraded
-    placed = {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
     lacks_pool = (
         managers.effective_scope is TopologyScope.POD
         and pod.uid not in grants.cpu.pod_entries
@@ -446,7 +444,7 @@ def _reasons_for_running_pod(
     )
     for container in pod.containers:
         name, reason = container.name, reasons.get(container.name)
-        if placed[name] is Isolation.CONTAINER:
+        if has_slice(grants.cpu, pod, container):
             continue
         if reason is not None and not lacks_pool:
             is_resize = reason.cause is SharedPoolCause.FRACTIONAL_CPU and record.source in KUBELET_SOURCES

@@ -49,7 +49,7 @@ def find_container_cpus(managers: Managers, cpu_state: CPUState, pod: Pod, name:
 
 def find_shared_cpus(cpu_state: CPUState, uid: str, name: str, pod: Pod | None, special: SpecialCPUs) -> CPUSet:
     """Return the CPUs of a container without an allocation. `pod` is None if it has no record."""
-    if pod_pool := _find_pod_shared_pool(cpu_state, uid, pod):
+    if uid in cpu_state.pod_entries and (pod_pool := _find_pod_shared_pool(cpu_state, uid, pod)):
         return pod_pool
     if pod is None:
         return cpu_state.default
@@ -85,7 +85,7 @@ def _find_pod_shared_pool(cpu_state: CPUState, uid: str, pod: Pod | None) -> CPU
 
     If all of the pod's CPUs are exclusive to other containers, fall back to the whole pod-level allocation.
     """
-    pod_cpus, entries = cpu_state.pod_entries.get(uid, CPUSet()), cpu_state.entries.get(uid, {})
+    pod_cpus, entries = cpu_state.pod_entries[uid], cpu_state.entries.get(uid, {})
     if pod is None or not pod_cpus:
         return (pod_cpus - union(entries.values())) or pod_cpus
     slices = [each for each in pod.containers if has_slice(cpu_state, pod, each)]

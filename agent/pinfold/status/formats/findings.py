@@ -7,7 +7,9 @@ from typing import cast
 from pinfold.explain.rules.findings import Finding, FindingKind, Findings
 from pinfold.model.status_keys import FindingEntry, FindingFields, OptionalFindingFields
 
-_ABSENT = Finding(FindingKind.RESIZE, "")
+_NO_TEXTS = dict.fromkeys(FindingFields.__annotations__, "")
+_OTHER_KEYS = {FindingKind.RESIZE: "resizeMessage", FindingKind.SUSPENDED: "notPinned"}
+_WITH_RESIZE_HINT = (FindingKind.UNPLACED, FindingKind.DEGRADED, FindingKind.RESIZE)  # their remedy has its own key
 
 
 def encode_finding(finding: Finding) -> FindingEntry:
@@ -23,27 +25,18 @@ def encode_finding(finding: Finding) -> FindingEntry:
 
 
 def encode_finding_fields(findings: Findings) -> FindingFields:
-    """Return the keys that repeat the text of one finding."""
-
-    def get(kind: FindingKind) -> Finding:
-        return findings.get(kind, _ABSENT)
-
-    resize, unplaced, degraded = get(FindingKind.RESIZE), get(FindingKind.UNPLACED), get(FindingKind.DEGRADED)
-    return {
-        "resizeMessage": resize.message,
-        "resizeHint": resize.remedy or unplaced.remedy or degraded.remedy,
-        "unplaced": unplaced.message,
-        "degraded": degraded.message,
-        "degradedReason": degraded.reason,
-        "misaligned": str(get(FindingKind.MISALIGNED)),
-        "unbalanced": str(get(FindingKind.UNBALANCED)),
-        "canExceedLimit": str(get(FindingKind.CAN_EXCEED_LIMIT)),
-        "startedUnpinned": str(get(FindingKind.STARTED_UNPINNED)),
-        "notApplied": str(get(FindingKind.NOT_APPLIED)),
-        "unverified": str(get(FindingKind.UNVERIFIED)),
-        "notPinned": str(get(FindingKind.SUSPENDED)) or str(get(FindingKind.NOT_PINNED)),
-        "whyShared": str(get(FindingKind.WHY_SHARED)),
-    }
+    """Return the keys that repeat the text of one finding. Most are named after its kind."""
+    fields = dict(_NO_TEXTS)
+    for kind, finding in findings.items():
+        key = _OTHER_KEYS.get(kind, kind.key)
+        if kind in _WITH_RESIZE_HINT:
+            fields[key] = finding.message
+            fields["resizeHint"] = finding.remedy or fields["resizeHint"]
+        elif key in fields:
+            fields[key] = str(finding)
+        if kind is FindingKind.DEGRADED:
+            fields["degradedReason"] = finding.reason
+    return cast("FindingFields", fields)
 
 
 def encode_optional_finding_fields(findings: Findings) -> OptionalFindingFields:

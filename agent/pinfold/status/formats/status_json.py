@@ -5,14 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from pinfold.enforcement.rules.interference import NodeInterference
-from pinfold.enforcement.rules.verification import (
-    EnforcementStatus,
-)
+from pinfold.enforcement.rules.verification import EnforcementStatus
 from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.explain.rules.findings import Advice, Findings, PodFacts, list_findings
-from pinfold.explain.rules.sharing_reasons import (
-    find_sharing_reasons,
-)
+from pinfold.explain.rules.sharing_reasons import find_sharing_reasons
 from pinfold.explain.rules.suspension import list_reservations
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, union
 from pinfold.model.isolation import Isolation
@@ -208,26 +204,26 @@ def _encode_numa_nodes(state: State, managers: Managers) -> list[NUMAEntry]:
     kernel's format, and sizes are in bytes.
     """
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
-    names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
-    names |= {uid: f"unknown/{uid}" for uid in state.grants.holders if uid not in names}  # no pod record
+    holders = dict.fromkeys(state.grants.holders)
+    names = {uid: record.pod.namespaced_name for uid, record in state.pods.items() if uid in holders}
+    names |= {uid: f"unknown/{uid}" for uid in holders if uid not in names}  # no pod record
     cpus = [(name, held) for uid, name in names.items() if (held := state.grants.cpu.held_by(uid))]
     blocks = [(name, own) for uid, name in names.items() if (own := charged_blocks(state.grants.memory, uid))]
     masks = managers.machine.topology.numa_masks
+    node_cpus = {node: CPUSet(masks.get(node, 0)) for node in managers.machine.numa_nodes}
     free_isolated = managers.online_isolated_cpus - reserved - union(held for _, held in cpus)
     return [
         {
             "node": node,
-            "cpus": str(CPUSet(masks.get(node, 0))),
-            "reserved": str(reserved & CPUSet(masks.get(node, 0))),
-            "shared": str((state.grants.cpu.default - reserved - free_isolated) & CPUSet(masks.get(node, 0))),
-            "freeIsolated": str(free_isolated & CPUSet(masks.get(node, 0))),
-            "held": [
-                {"pod": name, "cpus": str(mine)} for name, held in cpus if (mine := held & CPUSet(masks.get(node, 0)))
-            ],
+            "cpus": str(own),
+            "reserved": str(reserved & own),
+            "shared": str((state.grants.cpu.default - reserved - free_isolated) & own),
+            "freeIsolated": str(free_isolated & own),
+            "held": [{"pod": name, "cpus": str(mine)} for name, held in cpus if (mine := held & own)],
             "memory": _encode_numa_memory(state, node, blocks),
             "hasMemory": bool(managers.machine.nodes_with_memory >> node & 1),
         }
-        for node in managers.machine.numa_nodes
+        for node, own in node_cpus.items()
     ]
 
 

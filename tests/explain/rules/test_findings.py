@@ -11,7 +11,7 @@ import pytest
 from pinfold.commands.status import format_pod_table
 from pinfold.enforcement.rules.verification import APPLIED, ContainerVerdict, EnforcementStatus, NodeVerification
 from pinfold.explain.rules.findings import FindingKind, Severity
-from pinfold.model.state import PodProblem
+from pinfold.model.state import PodProblem, PodRecord
 from pinfold.occupancy.annotations.publish import StatusBuilder
 from pinfold.status.display.page.status_page import PageContent, render_body
 from pinfold.status.node_service import NodeFeed
@@ -89,3 +89,21 @@ def test_support_archive_has_no_names_or_cgroup_paths_in_findings():
     (pod,) = Redaction(b"key").status(replace(view, late_starts={"db": ("main",)}).status())["pods"]
     assert [each["kind"] for each in pod["findings"]] == ["notApplied", "startedUnpinned"]
     assert [word for word in ("secret", "main") if word in json.dumps(pod["findings"])] == []
+
+
+def list_cpu_amounts(explanation):
+    return [(node["free"], node["held"]) for node in explanation.encoded["resources"][0]["nodes"]]
+
+
+def test_explanation_of_an_admitted_pod_has_the_free_cpus_of_the_status_in_every_mode():
+    view = with_pods(empty_view(), DB)
+    assert list_cpu_amounts(replace(view, paused=True).explain(DB)) == [(5, {"default/db": 2}), (8, {})]
+    assert list_cpu_amounts(released(view).explain(DB)) == [(7, {}), (8, {})]
+
+
+def test_explanation_of_an_unplaced_pod_on_a_released_node_names_the_pods_that_a_resume_would_leave_in_its_way():
+    late = exclusive("late", 8)
+    view = with_pods(empty_view(), DB, exclusive("big", 8))
+    record = PodRecord(late, source="kubelet", unplaced=PodProblem("TopologyAffinityError", "it did not fit"))
+    view = replace(view, state=replace(view.state, pods={**view.state.pods, "late": record}))
+    assert released(view).explain(late).encoded["podsInTheWay"] == ["default/big"]

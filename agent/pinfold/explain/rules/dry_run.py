@@ -454,12 +454,15 @@ def _review_admitted_pod(
         rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
     verdict = AdmissionResult(True, snapshot.state.grants, exclusive_requests(pod, managers.gates), rule=rule)
     why = replace(verdict, grants=state.grants)
-    node = replace(snapshot, state=state).for_source(record.source)
+    node = snapshot.for_source(record.source)
     own = devices_for_admission(pod, devices)
     if mark is not None:
         why = admit_pod(node, pod, own)
         if why.reason == mark.reason:
             mark = unplaced(contain_search_errors(why, partial(advised, node, pod, why, own)))
+    elif snapshot.suspension is not None:  # nothing is held, and nothing is set aside for a resize
+        node = replace(node, state=replace(state, pods={}))
+    node = replace(node, is_paused=why.reason == PAUSED)  # otherwise, a pause would hide what is free or in the way
     derivation = _analyze_admission(AdmissionTrials(node, pod, own, PodAmounts()), why)
     derivation = replace(
         derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants), facts.suspension)

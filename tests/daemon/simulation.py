@@ -351,5 +351,5 @@ class Simulation:
             assert later.stamp > earlier.stamp
         del self.reports[:-1]
         view = self.views.read()[1]
-        assert (view.saved or view.state) is self.state
+        assert (view.unfiltered or view).state is self.state
         assert self.reports[0] == view.build_report(OccupancyMaker(self.identity), 0.0, self.manager.bound)

@@ -16,7 +16,7 @@ from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.explain.rules.snapshot import NodeSnapshot
-from pinfold.explain.rules.suspension import without_allocations
+from pinfold.explain.rules.suspension import OBSERVING, without_allocations
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.eviction import Eviction, StopEffect
 from pinfold.model.occupancy import BoundPod, PendingPod
@@ -67,13 +67,12 @@ class NodeView(AgentRuntimeStatus):
     read_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the kernel's counts change without a new view
     has_manifests: bool = True  # whether the agent reads a manifest directory
     root: Path = Path("/")  # contains the sys/ in which devices are looked up
-    saved: State | None = field(default=None, compare=False)  # the agent's own state, if it is not `state`
-    preview: NodeView | None = field(default=None, compare=False)  # if the agent only observes
+    unfiltered: NodeView | None = field(default=None, compare=False)  # has the allocations that `suspension` hides
 
     @property
     def with_preview(self) -> NodeView:
         """The view for `status` and `explain`. If the agent only observes, it has allocations that are not in force."""
-        return self.preview or self
+        return (self.unfiltered or self) if self.suspension is OBSERVING else self
 
     @property
     def advised_rejections(self) -> Mapping[str, RejectedPod]:
@@ -134,7 +133,7 @@ class NodeView(AgentRuntimeStatus):
         return NodeSnapshot(
             managers=replace(self.managers, before_trial=pause_or_stop),  # a search ends when its client has gone
             capacity=self.capacity,
-            state=self.saved or self.state,
+            state=(self.unfiltered or self).state,
             suspension=self.suspension,
             stall=self.stall,
             hugepages=hugepages,
@@ -195,7 +194,7 @@ class NodeView(AgentRuntimeStatus):
 
     def is_same_as(self, other: NodeView) -> bool:
         """Return whether two node snapshots are equal. For speed, large fields are compared by object identity."""
-        if self.preview is not None and not self.preview.is_same_as(other.with_preview):
+        if self.unfiltered is not None and not self.unfiltered.is_same_as(other.unfiltered or other):
             return False
         pairs = ((getattr(self, name), getattr(other, name)) for name in _SMALL_FIELDS)
         return self.has_same_report_as(other) and all(own is theirs or own == theirs for own, theirs in pairs)

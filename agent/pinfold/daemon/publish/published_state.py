@@ -3,7 +3,7 @@
 A paused agent enforces what it has allocated, so its state is published as it is.
 
 On a released node, every container may use all CPUs and NUMA nodes. So the outputs get a node on which nothing is allocated,
-and whose pods have their sizes. Only a trial admission uses the allocations that a resume applies, as `NodeView.saved`.
+and whose pods have their sizes. Only a trial admission uses the allocations that a resume applies, from `NodeView.unfiltered`.
 
 While the kubelet pins, the agent's allocations are a preview. The kubelet has chosen other CPUs, and a pod that does not fit
 in the preview may well be pinned. So the outputs get the same, and no pod is unplaced or rejected either. Only `pinfold status`,
@@ -63,9 +63,9 @@ class ModeFilter:
             return view
         state = self.filter_state(view.state, view.managers, is_released=view.released)
         published = replace(
-            view, state=state, saved=view.state, suspension=suspension, misaligned={}, widened={}, missing_memory={}
+            view, state=state, unfiltered=view, suspension=suspension, misaligned={}, widened={}, missing_memory={}
         )
         if not self._observe_only:
             return published
         preview = replace(published, suspension=RELEASED) if view.released else view
-        return replace(published, rejected={}, waiting=None, preview=preview)
+        return replace(published, rejected={}, waiting=None, unfiltered=preview)

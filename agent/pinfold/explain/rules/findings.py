@@ -3,6 +3,7 @@
 To add a finding, add a `FindingKind`, and yield it in `_diagnose`. It then appears in `pinfold status`, the status page,
 `pinfold doctor`, `pinfold explain` and the node service. Unless it is a note, the pod's annotation has it too. With an `event`,
 a Kubernetes pod also gets an Event. A fact that the state lacks belongs in `PodFacts`, which daemon/node_status.py fills in.
+Give an error or a warning a row in the table of marks in docs/guides/troubleshooting.md.
 """
 
 from __future__ import annotations

@@ -432,6 +432,20 @@ def test_pin_without_a_unit_makes_room(start):
     assert node.find("old") is None
 
 
+@pytest.mark.parametrize(("before", "after", "fits"), [("2", "3", True), ("2", "6", False), ("500m", "5500m", False)])
+def test_earlier_pin_is_advised_only_a_command_that_succeeds(start, before, after, fits):
+    node = start(Mode({"cpuManagerPolicy": "none"}, has_queues=True))
+    node.put(pod("old", "2", uid="pin.old"))
+    node.agent.sighup(cpuManagerPolicy="static")
+    node.put(pod("web", before))
+    node.put(pod("web", after))
+    for output in (node.run_explain("old"), node.agent.call("status")):
+        assert ("--cpu 2`" in json.dumps(output), "does not fit now" in json.dumps(output)) == (fits, not fits)
+    assert "--cpu 2`" not in str(node.stub.Status(v1.StatusRequest())), "no trial has checked it"
+    answer = node.agent.call("pin-nodes", manifest=json.dumps(pod("old", "2", uid="pin.old")), given=["cpu"])
+    assert bool(answer.get("rejection")) != fits
+
+
 def test_pod_that_was_deleted_by_force_makes_room(start):
     node = start(Mode(on_kubernetes=True, has_queues=True))
     node.put(pod("old", "5"))

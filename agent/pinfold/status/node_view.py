@@ -14,6 +14,7 @@ from pathlib import Path
 from pinfold.checkpoints.formats.evictions import encode_eviction
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
+from pinfold.explain.rules.findings import Advice
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.explain.rules.snapshot import NodeSnapshot
 from pinfold.explain.rules.suspension import OBSERVING, without_allocations
@@ -106,17 +107,18 @@ class NodeView(AgentRuntimeStatus):
         pods: whether to include the pods.
         """
         state, rejected = self.state, self.rejected
-        resize_hints: Mapping[str, str] = {}
+        advice = None
         if pods and self.waiting is not None:
-            state, rejected, resize_hints = self.waiting.advised_state, self.waiting.advised, self.waiting.resize_hints
+            state, rejected = self.waiting.advised_state, self.waiting.advised
             if self.suspension is not None:  # the advice is for the saved state
                 state = without_allocations(self.managers, state)
+            advice = Advice(state, self.waiting.start_run().as_admission_node(), self.waiting.resize_hints)
         status = encode_status(
             state,
             self.managers,
             replace(self, problems=self.list_problems()),
             rejected.values(),
-            resize_hints=resize_hints,
+            advice=advice,
             interference=interference or NodeInterference(),
             pods=pods,
         )

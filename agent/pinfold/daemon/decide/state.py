@@ -33,6 +33,7 @@ from pinfold.model.occupancy import BoundPod
 from pinfold.model.state import PodProblem, PodRecord, State
 from pinfold.occupancy.rules.report import bound_pods
 from pinfold.pods.desired import DesiredPod
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.host_units.avoidance import allocates_new_cpus
 from pinfold.policies.managers import Managers
 from pinfold.policies.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -85,6 +86,11 @@ class Snapshot:
             initializing=self.initializing,
             partitions=self.rules.managers.config.partitions,
         )
+
+    def describe_node_for_pin(self) -> AdmissionNode:
+        """Return the node as a pin finds it. A pin requests no hugepages."""
+        seen = Observation(paused=self.mode is not Mode.RUNNING)
+        return seen.describe_node(self.rules.managers, self.rules.node, self.state)
 
 
 _OnCommit = Callable[[], tuple[Decision, ...]]

@@ -196,4 +196,4 @@ class MemoryWatch(Feature):
 
 
 def _build_pin_adviser(snapshot: Snapshot) -> PinAdviser:
-    return partial(advise_on_unpinned_memory, snapshot.rules.managers, snapshot.state.grants)
+    return partial(advise_on_unpinned_memory, snapshot.describe_node_for_pin())

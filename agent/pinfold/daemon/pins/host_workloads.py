@@ -309,14 +309,7 @@ def describe_memory_destination(
     state = state_manager.state
     managers = state_manager.managers
     options = state_manager.rules.options
-    node = AdmissionNode(
-        managers=managers,
-        capacity=state_manager.node_capacity,
-        state=state,
-        hugepages=None,  # a pin requests none
-        is_paused=state_manager.mode is not Mode.RUNNING,
-        is_standalone=True,
-    )
+    node = state_manager.snapshot.describe_node_for_pin()
     nodes, rejection, after = 0, {}, state
     for desired in decode_manifests(manifest.encode(errors="surrogatepass"), "manifest").pods:
         pod = locate_device(desired, options.root).pod

@@ -151,15 +151,16 @@ def try_manifest(node: NodeSnapshot, inventory: DeviceInventory, desired: Desire
     rule = f"a pod with this name is running, so the edit {change}"
     verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
     derivation = _analyze_admission(AdmissionTrials(node, pod, None, PodAmounts()), verdict)
+    after = replace(node, state=preview.state)
     derivation = replace(
         derivation,
         admitted=accepted,
         reason=preview.reason,
         message=preview.message,
         hint=preview.hint,
-        shared=find_sharing_reasons(record.pod, managers, (record, grants)) if accepted else {},
+        shared=find_sharing_reasons(record.pod, managers, (record, grants), node=after) if accepted else {},
     )
-    derivation = _with_remedies(replace(node, state=preview.state), derivation)
+    derivation = _with_remedies(after, derivation)
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=derivation.hint)
     queue = QueueFinding()
     if node.queues is not None and not admitted_by_kubelet(here.source):
@@ -447,7 +448,7 @@ def _review_admitted_pod(
         state = without_allocations(managers, replace(state, pods={**state.pods, record.pod.uid: record}))
         record = state.pods[record.pod.uid]
     facts = facts or PodFacts(devices=devices, suspension=snapshot.suspension)
-    findings = list_findings(managers, state.grants, record, facts, Advice(state))
+    findings = list_findings(managers, state.grants, record, facts, Advice(state, snapshot))
     pod, mark = record.pod, record.unplaced
     rule = "already admitted; its allocation is " + ("degraded" if FindingKind.DEGRADED in findings else "unchanged")
     if managers.cpu is None:
@@ -465,7 +466,7 @@ def _review_admitted_pod(
     node = replace(node, is_paused=why.reason == PAUSED)  # otherwise, a pause would hide what is free or in the way
     derivation = _analyze_admission(AdmissionTrials(node, pod, own, PodAmounts()), why)
     derivation = replace(
-        derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants), facts.suspension)
+        derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants), facts.suspension, snapshot)
     )
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)

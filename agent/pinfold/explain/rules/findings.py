@@ -23,6 +23,7 @@ from pinfold.explain.rules.sharing_reasons import (
 from pinfold.model.devices import NO_DEVICES, NodeDevices
 from pinfold.model.state import Grants, PodPhase, PodProblem, PodRecord, ResizeState, State
 from pinfold.policies.accepted_cpus import describe_unmet
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.allocation.container_resources import find_allocated_limit_excess
 from pinfold.policies.cpumanager.isolated import describe_missing_load_balancing
 from pinfold.policies.eligibility import exclusive_requests_in_scope
@@ -126,6 +127,7 @@ class Advice:
     """What it takes to compare a pod with its neighbors. That runs trial admissions, so only a query does it."""
 
     state: State
+    node: AdmissionNode | None  # on which the advice for a pin is tried
     resize_hints: Mapping[str, str] = field(default_factory=dict)  # what would end each waiting resize, by UID
 
 
@@ -150,7 +152,7 @@ def _diagnose(
     if uid in facts.held:
         yield Finding(FindingKind.WAITING, "its containers start when it has its exclusive CPUs or NUMA memory")
     yield from _diagnose_size(managers, record, advice)
-    yield from _diagnose_sharing(managers, grants, record, facts.suspension)
+    yield from _diagnose_sharing(managers, grants, record, facts.suspension, None if advice is None else advice.node)
     if mark := facts.misaligned.get(uid):
         # An alignment that is only unknown gets no Event, because it is unknown after every start of the agent.
         event = mark.reason if mark.reason == DEVICES_ELSEWHERE else ""
@@ -192,17 +194,17 @@ def _diagnose_size(managers: Managers, record: PodRecord, advice: Advice | None)
 
 
 def _diagnose_sharing(
-    managers: Managers, grants: Grants, record: PodRecord, suspension: SharingReason | None
+    managers: Managers, grants: Grants, record: PodRecord, suspension: SharingReason | None, node: AdmissionNode | None
 ) -> Iterator[Finding]:
     """Find why the pod has no exclusive CPUs or no pinned memory, although it appears to request them."""
     if record.phase is PodPhase.TERMINAL:
         return
     if suspension is None:
-        if advice := describe_unpinned_memory(managers, record, grants):
+        if advice := describe_unpinned_memory(managers, record, grants, node):
             yield _split_remedy(FindingKind.MEMORY_NOT_PINNED, advice)
     elif requests_pinning(managers, record):
         yield Finding(FindingKind.SUSPENDED, suspension.message, suspension.advice)
-    if reason := find_unexpected_sharing(managers, grants, record, suspension):
+    if reason := find_unexpected_sharing(managers, grants, record, suspension, node):
         is_older = reason.cause is SharedPoolCause.ADMITTED_EARLIER
         kind = FindingKind.NOT_PINNED if is_older else FindingKind.WHY_SHARED
         yield Finding(kind, reason.message, reason.advice, str(reason.cause))

@@ -29,6 +29,8 @@ from pinfold.model.pod import (
 from pinfold.model.quantity import ZERO, Quantity
 from pinfold.model.state import Grants, PodPhase, PodRecord
 from pinfold.policies.admission.earlier_pins import advise_on_pin
+from pinfold.policies.admission.node import AdmissionNode
+from pinfold.policies.admission.rejection_hints import refer_to_explain
 from pinfold.policies.cpumanager.static import exclusive_cpus
 from pinfold.policies.eligibility import exclusive_requests, exclusive_requests_in_scope, has_slice
 from pinfold.policies.feature_gates import FeatureGates
@@ -111,6 +113,7 @@ def find_sharing_reasons(
     managers: Managers | None = None,
     running: tuple[PodRecord, Grants] | None = None,
     suspension: SharingReason | None = None,
+    node: AdmissionNode | None = None,
 ) -> dict[str, SharingReason]:
     """Return, by container name, why each container without exclusive CPUs runs in a shared pool.
 
@@ -119,23 +122,24 @@ def find_sharing_reasons(
     running: the pod's record and the node's allocations, if the pod is already admitted. The reasons then reflect
         the pod's actual allocation.
     suspension: why none of the node's allocations is in force.
+    node: on which the advice for a pin is tried. Without it, the advice refers to `pinfold explain`.
     """
     reasons = _reasons_for_new_pod(pod, managers)
     if not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))):
         reasons = {name: replace(reason, is_optional=True) for name, reason in reasons.items()}
     if running is None or managers is None:
         return reasons
-    return dict(_reasons_for_running_pod(reasons, managers, *running, suspension))
+    return dict(_reasons_for_running_pod(reasons, managers, *running, suspension, node))
 
 
 def find_unexpected_sharing(
-    managers: Managers, grants: Grants, record: PodRecord, suspension: SharingReason | None
+    managers: Managers, grants: Grants, record: PodRecord, suspension: SharingReason | None, node: AdmissionNode | None
 ) -> SharingReason | None:
     """Return why a running pod that appears to request exclusive CPUs has none, unless that is shown elsewhere."""
     pod = record.pod
     if not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))) or grants.cpu.held_by(pod.uid):
         return None
-    reasons = find_sharing_reasons(pod, managers, (record, grants), suspension)
+    reasons = find_sharing_reasons(pod, managers, (record, grants), suspension, node)
     for reason in reasons.values():
         if reason.cause is SharedPoolCause.SUSPENDED:
             return None
@@ -430,6 +434,7 @@ def _reasons_for_running_pod(
     record: PodRecord,
     grants: Grants,
     suspension: SharingReason | None,
+    node: AdmissionNode | None,
 ) -> Iterator[tuple[str, SharingReason]]:
     """Yield the reason why each container of a running pod is in a shared pool, based on the pod's actual allocation.
 
@@ -457,7 +462,7 @@ def _reasons_for_running_pod(
         elif suspension is not None:
             yield name, suspension
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
-            advice = _advise_on_earlier_admission(managers, grants, record, CPU)
+            advice = _advise_on_earlier_admission(node, record, CPU)
             yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, advice)
 
 
@@ -469,11 +474,13 @@ def _add_restart_to_advice(reason: SharingReason, pod: Pod) -> str:
     return f"{reason.advice}, then pin it again with --cpu"
 
 
-def _advise_on_earlier_admission(managers: Managers, grants: Grants, record: PodRecord, resource: str) -> str:
-    return advise_on_pin(managers, grants, record, resource) if is_host_workload(record.pod.uid) else _RECREATE
+def _advise_on_earlier_admission(node: AdmissionNode | None, record: PodRecord, resource: str) -> str:
+    if not is_host_workload(record.pod.uid):
+        return _RECREATE
+    return refer_to_explain(record.pod.namespaced_name) if node is None else advise_on_pin(node, record, resource)
 
 
-def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Grants) -> str:
+def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Grants, node: AdmissionNode | None) -> str:
     """Return the advice for a pod whose memory would be pinned if it were admitted now, but is not; otherwise ""."""
     pod = record.pod
     if managers.memory is None or managers.machine.nodes_with_memory.bit_count() < 2:
@@ -486,4 +493,4 @@ def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Gran
     requests = [asked.pod_memory or {}, *(asked.memory.get(name, {}) for name in lasting)]
     if not any(request.get(MEMORY) for request in requests):
         return ""
-    return f"{_ADMITTED_EARLIER}; {_advise_on_earlier_admission(managers, grants, record, MEMORY)}"
+    return f"{_ADMITTED_EARLIER}; {_advise_on_earlier_admission(node, record, MEMORY)}"

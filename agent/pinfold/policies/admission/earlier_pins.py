@@ -9,10 +9,9 @@ from being pinned. `pinfold pin UNIT --memory SIZE` pins its memory without a re
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 
 from pinfold.model.pod import CPU, MEMORY, Pod
-from pinfold.model.state import EMPTY_STATE, Grants, PodPhase, PodRecord
+from pinfold.model.state import Grants, PodPhase, PodRecord
 from pinfold.policies.accepted_cpus import count_exclusive_cpus
 from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
@@ -49,29 +48,21 @@ def asks_for_what_it_lacks(
     return bool(exclusive_requests_in_scope(managers, desired).memory.get(CONTAINER, {}).get(MEMORY))
 
 
-def advise_on_pin(managers: Managers, grants: Grants, record: PodRecord, resource: str) -> str:
+def advise_on_pin(node: AdmissionNode, record: PodRecord, resource: str) -> str:
     """Return what to do about a pin that lacks this resource: the command that allocates it, if that would fit."""
     pod = record.pod
     if record.phase is PodPhase.TERMINATING:  # it is unpinned
         return advise_restart(pod)
-    if resource == MEMORY and managers.memory is None:
+    if resource == MEMORY and node.managers.memory is None:
         return f"set memoryManagerPolicy: Static, or {advise_release(pod)}"
     size = pod.containers[0].resources.limits.get(resource)
-    node = AdmissionNode(
-        managers=managers,
-        capacity=None,  # the pin's size is counted already
-        state=replace(EMPTY_STATE, grants=grants),
-        hugepages=None,  # a pin requests none
-        is_paused=False,  # the command says so itself
-        is_standalone=True,
-    )
-    if admit_pod(node.without([pod.uid]), pod).admitted:
+    if admit_pod(node.for_source(record.source).without([pod.uid]), pod).has_room:  # the command names a pause itself
         return f"run `{format_pin_command(pod, f'--{resource} {size}')}`"
     return f"{pod.name} does not fit now, so pin it with less --cpu or --memory, or {advise_release(pod)}"
 
 
-def advise_on_unpinned_memory(managers: Managers, grants: Grants, record: PodRecord) -> str:
+def advise_on_unpinned_memory(node: AdmissionNode, record: PodRecord) -> str:
     """Return what to do about a pin whose memory is not allocated; "" for any other pod."""
     uid = record.pod.uid
-    is_lacking = is_host_workload(uid) and not blocks_by_owner(grants.memory, uid)
-    return advise_on_pin(managers, grants, record, MEMORY) if is_lacking else ""
+    is_lacking = is_host_workload(uid) and not blocks_by_owner(node.state.grants.memory, uid)
+    return advise_on_pin(node, record, MEMORY) if is_lacking else ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.enforcement.rules.verification import EnforcementStatus
@@ -32,6 +32,7 @@ from pinfold.pods.formats.allocation_fields import (
     encode_idle_cpus,
 )
 from pinfold.pods.formats.resource_claims import encode_claimed_devices
+from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.allocation.container_resources import placements, with_shared_pool
 from pinfold.policies.allocation.shared_cpus import SpecialCPUs
 from pinfold.policies.grants import ResizeReservation
@@ -55,13 +56,13 @@ def encode_status(
     agent: AgentRuntimeStatus,
     rejected: Iterable[RejectedPod] = (),
     *,
-    resize_hints: Mapping[str, str] | None = None,
+    advice: Advice | None = None,
     interference: NodeInterference = _NO_INTERFERENCE,
     pods: bool = True,
 ) -> Status:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
-    resize_hints: what would end each waiting resize, by UID.
+    advice: for the pods of `state`.
     pods: whether to include the list of pods.
     """
     verification = agent.verification
@@ -97,7 +98,7 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa_nodes(state, managers),
-        "pods": list(_encode_pods(managers, agent, Advice(state, resize_hints or {}))) if pods else [],
+        "pods": list(_encode_pods(managers, agent, advice or Advice(state, None))) if pods else [],
         # separate from `pods`, which clients compare to detect changes
         "interference": [
             {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_measurement(container, reading)}
@@ -126,7 +127,7 @@ def _encode_pods(managers: Managers, facts: PodFacts, advice: Advice) -> Iterato
     reservations = list_reservations(managers, state, facts.suspension)
     for record in state.pods.values():
         findings = list_findings(managers, grants, record, facts, advice)
-        yield _encode_pod(record, grants, managers, facts, findings, reservations)
+        yield _encode_pod(record, grants, managers, facts, findings, reservations, advice.node)
 
 
 def _encode_pod(
@@ -136,11 +137,12 @@ def _encode_pod(
     facts: PodFacts,
     findings: Findings,
     reservations: Sequence[ResizeReservation],
+    node: AdmissionNode | None,
 ) -> PodEntry:
     pod = record.pod
     verdicts = facts.verification.verdicts_for_pod(pod)
     pod_cpus = grants.cpu.pod_entries.get(pod.uid)
-    shared = find_sharing_reasons(pod, managers, (record, grants), facts.suspension)
+    shared = find_sharing_reasons(pod, managers, (record, grants), facts.suspension, node)
     optional = OptionalPodFields()
     if service := is_host_workload(pod.uid) and systemd_service_for_pod(pod):
         optional["unit"] = service

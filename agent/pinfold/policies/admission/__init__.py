@@ -21,7 +21,8 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 2. Run mypy, which names each place that builds the value. The agent decides on that of `Observation.describe_node`, and
    explains from that of `NodeView.take_snapshot`. The extender and `kubectl pinfold fit` use `AdmissionInputs.describe_node`.
 3. If the agent observes the input, also set it in `Observation.of`, from which trial reconciliations start, and encode it
-   with the other fields of `Observation` in reconcile/decision_log/.
+   with the other fields of `Observation` in reconcile/decision_log/. If it can change while the state does not, compare it in
+   `StateManager.reconcile`, which then retries the rejected pods, and in `WaitingPods.follow`, which then renews their messages.
 4. Give it a value in tests/harness/snapshots.py, and a mode in tests/explain/test_one_verdict.py.
 
 Rules and their sources:

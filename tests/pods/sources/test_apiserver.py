@@ -247,7 +247,7 @@ def test_rejects_certificate_with_hostname_mismatch(tmp_path: Path) -> None:
     [
         ({"url": "http://10.0.0.1:8080"}, "plain HTTP is allowed only"),
         ({"url": "http://127.0.0.1", "token_file": Path("t")}, "cannot be sent over plain HTTP"),
-        ({"url": "https://10.0.0.1", "verify": False}, "TLS verification can be disabled only"),
+        ({"url": "https://10.0.0.1", "insecure_skip_verify": True}, "TLS verification can be disabled only"),
         ({"url": "ftp://10.0.0.1"}, "not a valid server URL"),
         ({"url": "https://"}, "not a valid server URL"),
     ],

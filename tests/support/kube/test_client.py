@@ -32,7 +32,7 @@ def test_system_cas_are_loaded_only_to_verify(tmp_path: Path, monkeypatch: pytes
     server = make_pair(ca, tmp_path, "server", "server")
     monkeypatch.setenv("SSL_CERT_FILE", str(ca.certificate))
     with served(lambda asked, to: to.json({}), (server.certificate, server.key), keep_alive=True) as part:
-        client = HTTPClient(ConnectionSettings(part.url, verify=verify))
+        client = HTTPClient(ConnectionSettings(part.url, insecure_skip_verify=not verify))
         assert client.get("/", limit=100) == b"{}"
         assert bool(client._socket.context.get_ca_certs()) == verify
         client.disconnect()

@@ -96,7 +96,7 @@ def _decide(node: _LoggedNode, before: Tables, state: State, fields: JSONObject,
     seen, uids = decode_observation(fields, before), fields.get("uids", [])
     state = replace(state, manifest_uids={desired.pod.namespaced_name: uid for desired, uid in node.wanted if uid})
     in_scope = wanted = [desired for desired, _ in node.wanted]
-    if seen.abandoned or seen.deleted:  # the search for the pods to release visits all pods
+    if seen.releasable:  # the search for the pods to release visits all pods
         skipped = without_keys(state.pods, uids).values()
         wanted = [
             *(DesiredPod(each.pod, each.source, each.fingerprint, resize=each.resize) for each in skipped),

@@ -123,7 +123,7 @@ def test_busy_process_takes_no_time_from_an_exclusive_cpu(everything: Seen) -> N
     seen = step(everything, "busy_service")
     assert seen["without"]["share"] < 95
     assert seen["without"]["full"] > 5
-    assert seen["with"]["share"] >= 95  # the usage lags while the emulator runs other CPUs, unlike the stall time
+    assert seen["with"]["share"] >= 99
     assert seen["with"]["full"] < 1
     assert int(step(everything, "start")["cpu"]) not in seen["noise"]
 

@@ -72,7 +72,7 @@ def _resolve(requirements: Sequence[str], preferred: str) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory) / "requirements.txt"
         output.write_text(preferred, encoding="utf-8")
-        options = ("--quiet", "--universal", "--python-version=3.11", "--generate-hashes", f"--output-file={output}")
+        options = ("--quiet", "--universal", "--python-version=3.15", "--generate-hashes", f"--output-file={output}")
         # The lock file has one entry per package, so avoid resolving different versions for different Python versions.
         command = [sys.executable, "-m", "uv", "pip", "compile", *options, "--fork-strategy=fewest", "-"]
         subprocess.run(command, input="\n".join(requirements), text=True, check=True)

@@ -1,7 +1,5 @@
 """Build hook that adds the manual to the wheel, and records the source commit for `pinfold --version`."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import runpy

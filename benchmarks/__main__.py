@@ -5,8 +5,6 @@ python -m benchmarks take_cpus numa         run only these benchmarks or curves
 python -m benchmarks --curves --record      run everything and write build/performance
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

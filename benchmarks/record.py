@@ -3,8 +3,6 @@
 A run replaces only the benchmarks that it ran, so each entry has its own time and machine.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

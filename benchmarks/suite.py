@@ -1,7 +1,5 @@
 """The list of benchmarks and curves, and the function that runs one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from importlib import import_module

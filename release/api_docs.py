@@ -4,8 +4,6 @@ The public API is `pinfold.client` and `pinfold.proto`. The .proto files documen
 Any pdoc warning fails the build.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from pathlib import Path

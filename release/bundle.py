@@ -5,8 +5,6 @@ archive contains wheels/ (pinfold, its dependencies, and pip), install.sh, unins
 machines) and SHA256SUMS. The systemd units, the man page and the shell completions are in pinfold's wheel.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import hashlib

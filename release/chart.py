@@ -1,7 +1,5 @@
 """`python -m release.chart HELM` updates the chart's generated files, and renders examples/kubernetes from the chart."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

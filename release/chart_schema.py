@@ -1,7 +1,5 @@
 """The JSON Schema of the Helm chart's values. The schema of `config` is derived from the agent's configuration schema."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,7 +9,7 @@ from pinfold.model.versions import NEWER_OPTIONS, NEWEST_MINOR, OLDEST_MINOR
 from pinfold.policies.feature_gates import known_gates, similar_gates_pattern
 from pinfold.policies.topologymanager.options import TopologyScope
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 _TEXT: Schema = {"type": "string"}
 _FLAG: Schema = {"type": "boolean"}

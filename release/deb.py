@@ -4,8 +4,6 @@ The build runs in a temporary copy of the source, so the checkout stays clean. d
 only the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The result is a virtual environment of the system's python3 that works with ever
 one directory, in which the extension modules differ by their file names.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

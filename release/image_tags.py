@@ -1,7 +1,5 @@
 """`python -m release.image_tags` sets the image tags in the manifests and guides to `pinfold.__version__`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -8,8 +8,6 @@ Install from it with `--no-deps`. Before 23.3, pip resolves a dependency with an
 newest version instead of the locked one, and then rejects it for having no hash.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

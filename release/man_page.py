@@ -3,8 +3,6 @@
 Tests check that the committed files are up to date.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import subprocess

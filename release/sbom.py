@@ -3,8 +3,6 @@
 The image, the Debian package and the offline bundle all contain these versions. Python, pip and the base image are not listed.
 """
 
-from __future__ import annotations
-
 import json
 
 from pinfold import __version__

@@ -1,7 +1,5 @@
 """`python -m release.versions [TAG]` checks both changelogs, the chart and a git tag against `pinfold.__version__`."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

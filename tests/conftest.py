@@ -1,7 +1,5 @@
 """Shared pytest setup: the external test vectors, Hypothesis profiles, the `--long` option, and `real` tests in CI."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

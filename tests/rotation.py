@@ -21,8 +21,6 @@ predicts, correct the minutes from its table of durations.
     python -m tests.rotation passed [STAGE]   record that a full run with PINFOLD_ROTATION has passed, or this stage of it
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -242,7 +240,7 @@ class Rotation:
         try:
             record = Record(**json.loads(self._record.read_text()))
             known = [group for group in record.groups if group in GROUPS]
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return None
         return replace(record, groups=[group for group in GROUPS if group not in known] + known)  # new groups are due
 

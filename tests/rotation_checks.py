@@ -1,7 +1,5 @@
 """The checks of the rotation (`rotation.py`): their groups, their durations, and the files that they cover."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The subjects import each other in one direction, the core imports no optional part, and decisions do no I/O."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Helpers that several modules need are not in a test module, so a test module can change without breaking others."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

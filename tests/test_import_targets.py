@@ -3,8 +3,6 @@
 The default suite does not run the scripts of guests, clusters and benchmarks, so a rename would break them unseen.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -24,7 +22,7 @@ EXEMPT = (
 )
 # Importing or parsing every module would take seconds. Patterns also find the imports of scripts that are kept in strings.
 FROM_IMPORT = re.compile(r"from ([\w.]+) import (\([^)]*\)|[\w, ]+)")
-DEFINITION = re.compile(r"\n(?:(?:async )?def (\w+)|class (\w+)|import (\w+)|(\w[\w, ]*)(?: = |: ))")
+DEFINITION = re.compile(r"\n(?:(?:async )?def (\w+)|(?:class|type) (\w+)|(?:lazy )?import (\w+)|(\w[\w, ]*)(?: = |: ))")
 # A module or constant that is named in a string, as for `python -m`. Only the slow tests are searched for those.
 DOTTED_NAME = re.compile(r'"((?:pinfold|tests|benchmarks)(?:\.\w+){2,})"')
 SLOW = ("tests/e2e/", "tests/node_vm/", "tests/systemd/", "benchmarks/")

@@ -1,7 +1,5 @@
 """Each package's `__init__.py` says what it is for and where to start, and its examples and file names are right."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import importlib

@@ -1,7 +1,5 @@
 """The rotation gives every check its turn, and adds the checks of changed files as far as the time allows."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The virtual machines use KVM only where it can run an ordinary guest, and are stopped only if they hang."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -4,8 +4,6 @@ A burst has one pinned pod and 19 shared ones. The agent's CPU time covers the b
 The kubelet and the runtime run in `system.slice`, and for the last rounds in the root cgroup.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 

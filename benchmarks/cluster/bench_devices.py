@@ -6,8 +6,6 @@ resource claims (DRA), and the start of a pod with a claim is timed as in `bench
 under `best-effort`, where a sample is one seed's share of GPUs that have local CPUs.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

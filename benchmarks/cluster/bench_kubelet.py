@@ -5,8 +5,6 @@ pods. They are measured in random order within each round. While one starts pods
 the workers are recreated with their roles swapped. A ratio's 95 % confidence interval is from resampling whole rounds.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import defaultdict
@@ -24,7 +22,7 @@ from tests.e2e.timed_nodes import KUBELET, PINFOLD, TimedNode, cluster_with_char
 
 START, BURST = "pod creation to first output", "a burst of 20 pods"
 LIST, LONG_LIST = "PodResources List, 30 pods", "PodResources List, 250 pods"
-Samples = dict[tuple[str, str], list[float]]  # milliseconds by (what, role), one for each round
+type Samples = dict[tuple[str, str], list[float]]  # milliseconds by (what, role), one for each round
 _TARGETS = {START: 1.05, BURST: 1.05, LIST: 1.0, LONG_LIST: 0.5}  # the highest ratio of the medians
 _RESAMPLES = 2000
 _LIST_METHOD = "/v1.PodResourcesLister/List"

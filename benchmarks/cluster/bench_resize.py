@@ -8,8 +8,6 @@ The kubelet handles one update of a pod each second, so the resize of a new pod 
 annotations are such an update. They are written three seconds after the start, and the last rounds run without them.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

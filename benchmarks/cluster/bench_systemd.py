@@ -5,8 +5,6 @@ All daemons run on one CPU. Without KVM, the guest's clock counts instructions, 
 neither the emulator's speed nor the host's load affects it. Its times are not those of a real machine.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,8 +27,8 @@ from tests.node_vm.inside_pool_change import DAEMONS, KUBELET, PINFOLD
 from tests.node_vm.machine import KVM, Hardware, accelerator
 from tests.node_vm.scenario import build_job, list_missing_prerequisites, run_scenario
 
-Record = Mapping[str, Any]  # one round: "pods", "side", and the counters of "idle", "arrival" and "departure"
-Series = tuple[int, str, int]  # shared pods, side, rounds
+type Record = Mapping[str, Any]  # one round: "pods", "side", and the counters of "idle", "arrival" and "departure"
+type Series = tuple[int, str, int]  # shared pods, side, rounds
 _FEW, _MANY, _ROUNDS = 10, 110, 5
 _BOTH = ("arrival", "departure")
 _STEP_SECONDS = 4 * 3600.0

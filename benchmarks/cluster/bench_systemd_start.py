@@ -4,8 +4,6 @@ There are 10 shared pods. Beside 110, the runtime's idle work makes the starts v
 The static kubelet's reconcile period is an hour here. Otherwise it would still be moving the neighbors in the next round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -3,8 +3,6 @@
 Each thread has requested the CPUs that it found. The reference is the same program with one thread, in alternating rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

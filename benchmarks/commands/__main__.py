@@ -3,8 +3,6 @@
 Standard error gets each row as it is measured, and then all rows with their targets.
 """
 
-from __future__ import annotations
-
 import click
 
 from benchmarks.commands.bench_commands import QUICK_PLAN, measure

@@ -1,7 +1,5 @@
 """A side's real agent on a simulated machine, which starts when it is first needed."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

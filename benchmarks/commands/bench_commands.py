@@ -11,8 +11,6 @@ Other benchmarks time the servers: `startup` and `restart` for `run`, `accountan
 `extender` for `scheduler-extender`.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

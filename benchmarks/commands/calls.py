@@ -1,7 +1,5 @@
 """Times single HTTP and gRPC calls to the benchmark's own servers. Each call has a new connection."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from http.client import HTTPConnection
@@ -50,6 +48,6 @@ def time_grpc(socket: Path, method: str, request: bytes = b"") -> Sample:
 def is_ready(port: int) -> bool:
     try:
         call_http(port, "/readyz")
-    except (OSError, WrongResultError):
+    except OSError, WrongResultError:
         return False
     return True

@@ -1,7 +1,5 @@
 """The first `status` on a full Kubernetes node, whose kubelet has accepted resizes that do not fit."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

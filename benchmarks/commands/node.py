@@ -1,7 +1,5 @@
 """The commands and interfaces of one node."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,7 +18,7 @@ from benchmarks.harness.row import Target
 from pinfold.proto.node_v1_pb2 import ExplainRequest
 from tests.harness.agents import TWO_SOCKETS
 
-_Sampler = Callable[[Agent], Sample]
+type _Sampler = Callable[[Agent], Sample]
 _CONFIG, _CONTROL = "--config={}/config.yaml", "--socket={}/control.sock"
 _HALVED = (
     "`explain --sample`",

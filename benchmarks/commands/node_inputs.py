@@ -1,7 +1,5 @@
 """Seeded machines, pods and configurations for one node."""
 
-from __future__ import annotations
-
 import json
 import math
 import random
@@ -13,7 +11,7 @@ from typing import Any
 from tests.harness.agents import TWO_SOCKETS
 from tests.topology.sysfs.sysfs_tree import regular, write_tree
 
-Object = dict[str, Any]
+type Object = dict[str, Any]
 _PODS_PER_FILE = 50
 
 

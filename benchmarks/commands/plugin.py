@@ -1,7 +1,5 @@
 """`kubectl pinfold` with a simulated API server, which runs in this process."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -6,8 +6,6 @@ A plugin reads only the annotations of its own release, so each side runs this s
 simulated node in their benchmark `plugin`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

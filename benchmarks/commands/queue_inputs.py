@@ -1,7 +1,5 @@
 """A seeded, full GPU cluster in which a job has to reclaim from other queues."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

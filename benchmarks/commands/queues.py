@@ -1,7 +1,5 @@
 """The `queues` commands on a file, and the queries of an accountant that reads the same file."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -17,7 +15,7 @@ from tests.harness.ports import reserve_port
 
 NODES = {"small": 6, "medium": 100, "large": 1000}
 _SERVICE = "/pinfold.queues.v1.Queues"
-_Sampler = Callable[[Side], Sample]
+type _Sampler = Callable[[Side], Sample]
 
 
 def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:

@@ -1,7 +1,5 @@
 """Installs this checkout and the previous release in the same way, and runs their commands."""
 
-from __future__ import annotations
-
 import compileall
 import shutil
 import subprocess

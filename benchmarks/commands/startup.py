@@ -1,7 +1,5 @@
 """The commands that have no input: help, completion, the version, the manual and the demo."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The Markdown table of a run for the manual."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.commands.timing import Result

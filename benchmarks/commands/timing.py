@@ -1,7 +1,5 @@
 """What a run measures, and how it samples one piece of work on alternating sides."""
 
-from __future__ import annotations
-
 import random
 import re
 import resource

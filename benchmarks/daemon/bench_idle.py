@@ -13,8 +13,6 @@ A wake-up is a voluntary context switch of any thread. The cgroups are files on 
 ones; `idle_cgroups` measures those. The agent's pod also has page cache and kernel memory, which are not counted.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

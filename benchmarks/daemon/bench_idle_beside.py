@@ -14,8 +14,6 @@ at least every 3 s. No option changes that. Three things keep the total low:
 * Streams run on the servers' event loop, because gRPC's threaded streams poll five times a second.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -8,8 +8,6 @@ most machines have, so the topology, /proc/stat and the cpuset controller are pl
 The third row also pins memory.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 import time

@@ -9,8 +9,6 @@ cpuset, and the time runs until all of them have the present one. Reading a thre
 That lengthens this time, but not the agent's CPU time in a period.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

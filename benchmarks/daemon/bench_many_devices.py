@@ -6,8 +6,6 @@ A sample is the CPU time of all threads from a pod's creation until it is pinned
 and are measured in rotation.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Events are spaced so that each has its own decision, state write and reports. Th
 and are measured in rotation, so that other load on the machine affects them equally.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

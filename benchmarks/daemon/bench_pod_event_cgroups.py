@@ -4,8 +4,6 @@ A sample is the mean of a pod's three events: it is created, starts running, and
 pool, so two of its events rewrite the cgroups of all other pods.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -12,8 +12,6 @@ The first rows show gRPC's own share of a call to an idle server. They compare t
 library and event loop, and returns nothing.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

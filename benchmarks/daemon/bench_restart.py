@@ -4,8 +4,6 @@ The agent (`benchmarks.daemon.big_node`) is ready when its control socket report
 killed with SIGKILL and started again. Its CPU time is reported too, because other load does not affect that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benchmarks.daemon.big_node import prepared, until_ready

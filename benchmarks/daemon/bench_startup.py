@@ -4,8 +4,6 @@ Both images are built from their own Containerfile on the cluster tests' substit
 official one has no bytecode for the standard library. Each agent has its DaemonSet's sources and a read-only root.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

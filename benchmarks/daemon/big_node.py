@@ -1,7 +1,5 @@
 """A real agent process on a simulated 512-CPU machine with any number of pods, and its usage from /proc."""
 
-from __future__ import annotations
-
 import compileall
 import contextlib
 import os

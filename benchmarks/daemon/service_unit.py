@@ -1,7 +1,5 @@
 """Reads the environment from systemd/pinfold.service, so that benchmarks run the agent with the same one."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path

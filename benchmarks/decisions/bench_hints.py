@@ -11,8 +11,6 @@ The pod requests CPUs, memory and hugepages: `small` fits on one node, `span` ne
 the kubelet's.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The machine has 512 CPUs on four NUMA nodes. The first 250 pods have one exclusi
 is timed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

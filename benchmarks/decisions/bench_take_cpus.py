@@ -4,8 +4,6 @@ Machines: two sockets, SMT 2 (siblings i and i + N/2), uncore caches of 8 cores,
 has all but one core free. `fragmented` has about 45 % of the cores allocated, some of them only half.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """CPU selection and admission time by the number of CPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Hint generation, merge and admission time by the number of NUMA nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -4,8 +4,6 @@ The machines have two sockets, two threads per core, uncore caches of 8 cores, t
 policies, and `restricted`. Ten Guaranteed pods are running when a pod arrives, whose containers have 2 CPUs and 1 GiB each.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from benchmarks.harness.problems import WrongResultError

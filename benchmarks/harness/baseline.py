@@ -1,7 +1,5 @@
 """Extracts the previous release from this repository's history, as a baseline for comparisons."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

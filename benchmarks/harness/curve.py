@@ -1,7 +1,5 @@
 """Scaling curves: measured points and their slope on a log-log scale (1 is linear, 2 is quadratic)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,14 +1,10 @@
 """Summary statistics of repeated measurements, and the functions that time a call."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +44,7 @@ class Scale:
     seconds: float
     quick: bool = False
 
-    def pick(self, normal: T, quick: T) -> T:
+    def pick[T](self, normal: T, quick: T) -> T:
         return quick if self.quick else normal
 
 

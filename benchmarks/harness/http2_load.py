@@ -3,8 +3,6 @@
 A client of gRPC's Python library costs more than the server, so 64 of them in one process would measure each other.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

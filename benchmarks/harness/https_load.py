@@ -3,8 +3,6 @@
 A client with a thread per connection would contend for the GIL, and so measure itself more than the server.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A description of the machine on which a benchmark ran."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

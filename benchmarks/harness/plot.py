@@ -1,7 +1,5 @@
 """Renders a curve as a deterministic log-log SVG chart. Each line is labelled with its name and slope."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """The errors that prevent a benchmark from producing results."""
 
-from __future__ import annotations
-
 
 class CannotRunError(Exception):
     """The machine or user lacks a prerequisite of the benchmark."""

@@ -1,7 +1,5 @@
 """One row of the results table: a measurement, its comparisons, and its target."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Formats result rows as a text or Markdown table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from benchmarks.harness.row import Row
@@ -50,7 +48,7 @@ def text_table(rows: Iterable[Row]) -> str:
     """Format the rows as an aligned text table, omitting empty columns."""
     lines = _without_empty_columns([HEAD, *map(cells, rows)])
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+    return "\n".join("  ".join(map(str.ljust, line, widths, strict=False)).rstrip() for line in lines)
 
 
 def markdown_table(rows: Iterable[Row]) -> str:

@@ -3,8 +3,6 @@
 DIRECTORY receives the agent's log, and a journal with the time of each cpuset write, systemd call, scan and start.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -20,8 +20,6 @@ Calls and IRQs are counted for pods that arrive alone, from the binding to the s
 CPUs are exclusive if that is later. The counts include the agent's background work in that time.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

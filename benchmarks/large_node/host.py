@@ -1,7 +1,5 @@
 """Writes the files of the host: its topology, IRQs, processes, units and cgroups."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The scenario of the benchmark `idle`: the agent starts, pods are replaced, and then nothing changes."""
 
-from __future__ import annotations
-
 import json
 import time
 import urllib.request

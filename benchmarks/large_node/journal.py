@@ -4,8 +4,6 @@ A start is judged afterwards from this record. Reading 700 cgroups at the start 
 and give the agent time to catch up.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The agent reads the files directly. Its writes run this code, so they must be ch
 has never had a cpuset shares its parent's `.effective` file through a hard link.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A kubelet that admits every pod and every resize, drives the runtime, and records how long each container waits."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

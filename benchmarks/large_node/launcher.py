@@ -4,8 +4,6 @@ Only functions of `os` are replaced, so that every release runs unchanged and is
 The first argument is the package to run, and the others are its own.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

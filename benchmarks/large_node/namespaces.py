@@ -3,8 +3,6 @@
 The host's cgroups and sockets are hidden there, and no process outlives the run.
 """
 
-from __future__ import annotations
-
 import compileall
 import gc
 import os

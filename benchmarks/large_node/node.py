@@ -1,7 +1,5 @@
 """Assembles the simulated node, and runs the agent on it. It uses a real node's paths, so it needs `namespaces`."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

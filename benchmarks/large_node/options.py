@@ -1,7 +1,5 @@
 """The size of the node, the agent's settings, and the phases of one run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

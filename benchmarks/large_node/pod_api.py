@@ -3,8 +3,6 @@
 A pod is encoded once for each change. Encoding 250 of them for each list would stall the simulated runtime.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import threading

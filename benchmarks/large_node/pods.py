@@ -1,7 +1,5 @@
 """The kinds of pods on the node, and their API objects, which are as large as those of a typical Deployment."""
 
-from __future__ import annotations
-
 import hashlib
 import uuid
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Replays a journal, and judges each start by the state of the simulated kernel at that moment. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile

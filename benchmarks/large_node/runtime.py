@@ -1,7 +1,5 @@
 """A containerd with the systemd cgroup driver: it creates the cgroups of pods, calls the NRI plugin, and serves CRI's lists."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

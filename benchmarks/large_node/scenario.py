@@ -1,7 +1,5 @@
 """What happens on the node. Each step begins and ends with an idle agent, so that the agent's work has a known cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

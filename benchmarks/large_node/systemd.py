@@ -1,7 +1,5 @@
 """A systemd that handles one call at a time, each in a fixed time, and writes the properties of slices to their cgroups."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

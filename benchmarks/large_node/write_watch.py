@@ -5,8 +5,6 @@ it reads back effective CPUs as on a real kernel. That is too slow for timing a 
 Without the watch, the agent reads the same files at full speed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

@@ -3,8 +3,6 @@
 Source: `isPodDisruptable` and `CanEvictInPlacingPod` in the updater's package `restriction`. Times are in hours.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING

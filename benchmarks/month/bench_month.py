@@ -3,8 +3,6 @@
 The rows of `benchmarks.month.daily` follow.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path

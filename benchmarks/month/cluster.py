@@ -3,8 +3,6 @@
 Times are in hours. benchmarks/README.md states these assumptions.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Sequence

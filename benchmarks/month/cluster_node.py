@@ -1,7 +1,5 @@
 """One node of `benchmarks.month.cluster`: its kubelet, and the agent's own `EvictionScheduler`. Times are in hours."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial

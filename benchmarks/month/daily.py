@@ -1,7 +1,5 @@
 """The rows for databases that are resized daily: the chart's values for an autoscaler, beside static kubelets."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The agent's process is left out, and so is the time that it needs to react.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath

@@ -4,8 +4,6 @@ The pages of a confined pod migrate to its node. Any other pod renews its pages 
 CPUs are, unless that node is full.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The kinds of pod on the node, their sizes, and their Pod objects."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The workloads of a cluster under an autoscaler, their replicas, and what the API server says about them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The counts and the hours of one month."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

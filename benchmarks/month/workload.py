@@ -3,8 +3,6 @@
 Times are in hours. benchmarks/README.md states these assumptions.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -3,8 +3,6 @@
 As in most starts, the container restarts in a pod that the agent already knows. It prints its CPUs first thing.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The agent uses real cgroups and runs on the only shared CPU, competing with busy
 It watches an API server, as the DaemonSet does. A sample is the runtime's total wait for the three NRI calls of one pod.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 import time

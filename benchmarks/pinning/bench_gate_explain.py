@@ -7,8 +7,6 @@ The agent has a simulated machine with 256 CPUs, 240 of them allocated, and its 
 one round, over the runtime's total wait for the three NRI calls of each pod. Idle and busy rounds alternate.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

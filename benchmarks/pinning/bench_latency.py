@@ -4,8 +4,6 @@ It needs root. Everything runs in a private cgroup, and the host's slices, IRQs 
 the last scenario the benchmark confines its own host processes, as `enforcement.hostIsolation` confines services.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ Requests are due at random times that do not depend on earlier responses, and no
 time at which the request was due, so a stall shows in every request that it delays. Prints the latencies as JSON.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import json

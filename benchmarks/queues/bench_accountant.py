@@ -4,8 +4,6 @@ The cluster has 1,000 queues of depth 4, 2,000 nodes and 50,000 pods. Times are 
 sockets and HTTPS. The client shares the machine's CPUs with the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benchmarks.harness.figure import Figure, Scale

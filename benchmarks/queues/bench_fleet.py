@@ -4,8 +4,6 @@ The API server and the agents are simulated on the same machine, so the latencie
 Every figure that is measured over time includes the idle cost.
 """
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 import threading
@@ -24,7 +22,7 @@ from benchmarks.queues.fleet.agents import BEAT_SECONDS
 from benchmarks.queues.fleet.objects import Fleet, pod_group
 from tests.release.earlier import PREVIOUS
 
-Figures = dict[str, list[float]]
+type Figures = dict[str, list[float]]
 
 
 def rows(scale: Scale) -> Iterator[Row]:

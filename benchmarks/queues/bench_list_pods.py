@@ -4,8 +4,6 @@ A small API server on loopback sends pages of 6 kB pods, which consist mostly of
 pod has a main container with a unique size, and the same sidecar.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -157,6 +155,6 @@ def is_synced(client: QueueClient) -> bool:
     """Return whether the accountant has finished its initial list of every kind."""
     try:
         client.get("/v1/queues")
-    except (QueueServerError, QueueRequestError):
+    except QueueServerError, QueueRequestError:
         return False
     return True

@@ -3,8 +3,6 @@
 `benchmarks.queues.bench_queues` does the measuring. Each figure is the CPU time of the fastest call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benchmarks.harness.figure import Figure, Scale

@@ -11,8 +11,6 @@ Times are measured by a single client thread that shares the CPUs with the serve
 server's CPU time per operation (column cpu) is meaningful.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -11,8 +11,6 @@ One change: with 5,000 and with 50,000 pods, which must cost the same.
 Figures are the process CPU time of the fastest call, in microseconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """CPU time of the search for victims, and of a new pod beside many waiting ones, compared with the previous release."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@
 The arguments are the numbers of candidates, waiting pods and rounds, and then the obstacles for `measure_new_pods`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

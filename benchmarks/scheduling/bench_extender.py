@@ -5,8 +5,6 @@ nodes, `prioritize` and `bind`. Each binding is followed by its pod event and th
 so no result is reused. The baseline is the admission of such a pod on every node.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import queue

@@ -5,8 +5,6 @@ fifth of the workloads end, a fifth of the replicated ones replace a pod, and ne
 Of 100 workloads, 20 have 2 to 6 replicas, 12 have two containers, 12 have pod-level resources, and 15 need much memory.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Each node has 128 CPUs, two NUMA nodes and a unique memory size. Nodes and agent
 cluster with managedFields and 50 images per node. The API server runs in this process, and its time is not counted.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import shutil

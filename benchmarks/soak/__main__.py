@@ -5,8 +5,6 @@ python -m benchmarks.soak --minutes 2 -o json    shorter real churn
 python -m benchmarks.soak --minutes 0            only the simulated hour
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

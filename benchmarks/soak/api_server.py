@@ -1,7 +1,5 @@
 """A loopback API server for one node's pods: lists, watches, Events and patches. It keeps its address across restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """The random actions that the soak test performs on a running agent."""
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Clients of the agent's sockets. Some behave well; others disconnect mid-call, stay idle, or stop reading."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading
@@ -67,7 +65,7 @@ class Clients:
             try:
                 work(rng)
                 self.done[name] += 1
-            except (grpc.RpcError, OSError, AgentError):
+            except grpc.RpcError, OSError, AgentError:
                 self.done[f"{name}: agent unreachable"] += 1
                 self._stopping.wait(0.5)
 

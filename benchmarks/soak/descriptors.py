@@ -1,7 +1,5 @@
 """Counts a process's open file descriptors by kind at quiet points. Any increase is a leak."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

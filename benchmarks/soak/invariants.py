@@ -1,7 +1,5 @@
 """The invariants that every state must satisfy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """Counts log lines by event and detects log storms: events with many more lines than causes."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -51,7 +49,7 @@ def log_kinds(lines: Iterable[str], done: Mapping[str, int], causes: Mapping[str
         try:
             fields = json.loads(line)
             found[str(fields["event"]), str(fields["level"]) + (" traceback" if "traceback" in fields else "")] += 1
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             if line.strip():
                 found["(not a log line)", line.strip()[:60]] += 1
     return [LogKind(event, level, count, _causes(event, done, causes)) for (event, level), count in found.most_common()]

@@ -1,7 +1,5 @@
 """An in-memory cgroup hierarchy, so that an enforcer can run without a kernel."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath

@@ -4,8 +4,6 @@ It sets the kernel names of its threads, which Python does only since 3.14, and 
 memory blocks on a signal. Unlike resident memory, that number is exact and reveals a leak of a few hundred bytes per pod.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The restartable servers that the agent talks to: API server, Pods and PodResources services, and accountant."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The real soak test: `pinfold run` under churn with restarting servers, sampled through /proc, then an idle minute."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

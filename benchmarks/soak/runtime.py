@@ -1,7 +1,5 @@
 """Creates pod cgroups as a container runtime does, in a private subtree of the real hierarchy, and injects drift."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Periodic samples of a process's resource usage from /proc."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ One iteration is one simulated second. In the first third, the agent restarts fr
 process. After that, one agent runs to the end, to reveal slow leaks. No socket is used.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """Fits a line with its standard error to samples, and decides whether a metric grows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -9,7 +7,7 @@ from math import sqrt
 from statistics import fmean, median
 from typing import Any
 
-Samples = Sequence[tuple[float, float]]  # seconds, value
+type Samples = Sequence[tuple[float, float]]  # seconds, value
 
 BLOCKS = 12  # adjacent samples are correlated, so the line is fitted to the medians of this many intervals
 _FEWEST = 3

@@ -4,8 +4,6 @@ The agent process reads the active faults from files in a private directory. The
 privileges are needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Regenerate the reference pages, JSON Schemas and samples in docs."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """commands.md: the usage, options and examples of every command, from click."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap
@@ -19,7 +17,7 @@ _SUFFIX = re.compile(r"(?:^| {2})\[((?:(?!\] +\[).)+)\]$")  # click's "  [defaul
 _COMMON_FROM = 3  # an option that this many commands have is described once
 _OPTION_COLUMNS = ("Option", "Default", "Description")
 
-_OptionRow = tuple[str, str, str]
+type _OptionRow = tuple[str, str, str]
 
 
 def regions() -> dict[str, str]:

@@ -1,7 +1,5 @@
 """The JSON Schema of the configuration file, with the descriptions from the docstrings of `pinfold.config.schema`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from itertools import pairwise
@@ -11,7 +9,7 @@ from pinfold.config import schema as models
 from pinfold.policies.topologymanager.options import TopologyScope
 from release.reference.markdown import one_line
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 

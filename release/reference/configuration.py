@@ -1,7 +1,5 @@
 """configuration.md: every configuration key with its type, default and description."""
 
-from __future__ import annotations
-
 import re
 
 from pinfold.config.schema import Config, Section

@@ -1,7 +1,5 @@
 """api.md: the methods, messages and fields of the served gRPC APIs, with the comments from their .proto files."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +17,7 @@ from release.reference import ROOT
 from release.reference.markdown import blocks, link_pages, table
 
 # Comments by location. A location is a path of field numbers and indexes in descriptor.proto.
-Comments = dict[tuple[int, ...], str]
+type Comments = dict[tuple[int, ...], str]
 
 
 def regions() -> dict[str, str]:

@@ -1,7 +1,5 @@
 """api.md: sample responses from the accountant's real request handlers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from urllib.parse import parse_qsl

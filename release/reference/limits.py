@@ -1,7 +1,5 @@
 """limits.md: the limits on inputs and clients, with their values from the code."""
 
-from __future__ import annotations
-
 from pinfold.checkpoints.formats import state
 from pinfold.checkpoints.formats.kubelet import checksum
 from pinfold.commands import replay
@@ -33,7 +31,7 @@ from pinfold.tools.replay import runner
 from pinfold.topology.sysfs import capture
 from release.reference.markdown import table
 
-Limit = tuple[str, int | str, str]  # name, value, what happens when it is exceeded
+type Limit = tuple[str, int | str, str]  # name, value, what happens when it is exceeded
 
 _BAD_FILE = "The file is rejected."
 _BAD_SOURCE = "The source is unreadable."

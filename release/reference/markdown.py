@@ -1,7 +1,5 @@
 """Markdown helpers: tables, code blocks, links to manual pages, and generated regions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """metrics.md: the metric families that the real collectors export for the sample node and cluster, and the alert rules."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field

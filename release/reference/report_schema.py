@@ -1,7 +1,5 @@
 """The JSON Schema of the occupancy report that `pinfold.occupancy.formats.report` encodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pinfold.config.schema import POLICIES

@@ -1,7 +1,5 @@
 """A small node and a small cluster, built with the real decision code, from which the samples are generated."""
 
-from __future__ import annotations
-
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import build_local_rules
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, NodeVerification

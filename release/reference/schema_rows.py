@@ -1,7 +1,5 @@
 """Flattens a JSON Schema into one row per key, for the tables of configuration keys and report fields."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """api.md and its JSON files: the schemas of the configuration and the occupancy report, and sample documents."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Derives a JSON Schema of the status from the types in `pinfold.model.status_keys`."""
 
-from __future__ import annotations
-
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Union, get_args, get_origin, is_typeddict
 

@@ -1,7 +1,5 @@
 """The benchmark of the commands runs, takes turns, and notices different results. Timings are not asserted on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The benchmark `large_node` judges a start by the kernel's state at that moment."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.harness.problems import WrongResultError

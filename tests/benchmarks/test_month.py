@@ -1,7 +1,5 @@
 """The benchmark `month` sees the faults that it counts."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """Benchmarks run the agent with the environment that they read from the systemd unit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A short soak test runs to completion, and its checks can fail. Its measurements are not asserted on."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

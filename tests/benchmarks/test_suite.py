@@ -1,7 +1,5 @@
 """Every benchmark runs at its smallest size and writes results that can be read back. Timings are not asserted on."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from xml.etree import ElementTree

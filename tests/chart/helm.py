@@ -1,7 +1,5 @@
 """Runs the pinned Helm, without a cluster or against an API server on loopback."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

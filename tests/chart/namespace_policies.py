@@ -1,7 +1,5 @@
 """Namespace policies, and their effect on the agent's pod. tests/e2e checks each verdict against a real API server."""
 
-from __future__ import annotations
-
 import pytest
 
 

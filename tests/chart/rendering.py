@@ -1,7 +1,5 @@
 """Renders the chart, and reads the agent's pod and configuration from the result."""
 
-from __future__ import annotations
-
 import json
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """The chart on full nodes, with other people's mounts, in other namespaces, and as a part of another chart."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import PurePosixPath

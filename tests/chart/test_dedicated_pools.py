@@ -1,7 +1,5 @@
 """The chart in a namespace with policies, and on tainted nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.chart.helm import helm_with_cluster, objects_by_name

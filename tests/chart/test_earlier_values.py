@@ -1,7 +1,5 @@
 """The chart accepts the values of earlier releases (fixtures/stored-*/chart), and renders a valid configuration for them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

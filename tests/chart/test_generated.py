@@ -1,7 +1,5 @@
 """The chart's generated files and examples/kubernetes match their sources."""
 
-from __future__ import annotations
-
 import pytest
 
 from release.chart import chart_files, example_files

@@ -1,7 +1,5 @@
 """A real API server creates generated pods with and without the mutating policies, which may change only their own fields."""
 
-from __future__ import annotations
-
 import random
 from contextlib import ExitStack
 from http import HTTPStatus

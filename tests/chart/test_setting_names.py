@@ -1,7 +1,5 @@
 """The chart's schema rejects the settings that `pinfold config check` rejects because the agent would ignore them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

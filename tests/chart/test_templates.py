@@ -1,7 +1,5 @@
 """Tests of the objects that Helm renders for different values."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

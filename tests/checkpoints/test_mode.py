@@ -1,7 +1,5 @@
 """Tests of the mode file: it persists, and an unreadable one means paused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

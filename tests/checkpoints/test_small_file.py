@@ -1,7 +1,5 @@
 """What a small JSON file of the state directory may contain, and how each kind of unusable file is reported."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the state store: locking, and atomic saves with a kill or an error at any file operation."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """The client follows the occupancy reports and reads PodResources of a real agent."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

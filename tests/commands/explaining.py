@@ -1,7 +1,5 @@
 """Runs `pinfold explain` on a sample machine."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulated host with two services and two queues, and the values with which the services are pinned."""
 
-from __future__ import annotations
-
 import errno
 import time
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`pinfold help`, `pinfold version`, and suggestions for misspelled commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.commands.cli import LazyGroup, main

@@ -1,7 +1,5 @@
 """`pinfold cleanup` against an API server on loopback. tests/e2e checks its effect on cgroups."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

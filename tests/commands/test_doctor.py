@@ -1,7 +1,5 @@
 """`pinfold doctor`: its checks, output formats and exit status."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

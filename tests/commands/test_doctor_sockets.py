@@ -1,7 +1,5 @@
 """`doctor` says which group cannot reach its socket, as the kernel decides it."""
 
-from __future__ import annotations
-
 import grp
 import json
 import os

@@ -1,7 +1,5 @@
 """`pinfold doctor` names each missing part of the alignment with devices. The agent is real; the cluster is a fake."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

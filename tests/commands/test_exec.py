@@ -1,7 +1,5 @@
 """`pinfold exec` with a real agent loop and control socket, while systemd is busy."""
 
-from __future__ import annotations
-
 import os
 import time
 

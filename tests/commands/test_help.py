@@ -1,7 +1,5 @@
 """`--help` of every command and sub-command has an example."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

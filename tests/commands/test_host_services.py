@@ -1,7 +1,5 @@
 """`pinfold host-services`. If systemd is installed, it also verifies the generated files."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

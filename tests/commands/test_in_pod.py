@@ -1,7 +1,5 @@
 """Behavior that the chart's pods rely on: the initial and fallback configuration, observe mode, and hints that avoid systemd."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """`kubectl pinfold` with a real kubectl, against a small API server: flags, output formats and errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`pinfold occupancy` against a real agent, and its tables on a narrow terminal."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

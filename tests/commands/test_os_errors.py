@@ -1,7 +1,5 @@
 """A path that the operating system rejects is reported without a traceback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

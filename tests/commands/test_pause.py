@@ -1,7 +1,5 @@
 """`pinfold pause` says what it has changed."""
 
-from __future__ import annotations
-
 from click.testing import CliRunner
 
 from pinfold.commands.declarations.pause import command

@@ -1,7 +1,5 @@
 """The output and the error messages of `pinfold podresources check` against real servers."""
 
-from __future__ import annotations
-
 import grp
 import json
 import os

@@ -1,7 +1,5 @@
 """CPU preferences and replica counts in the commands, with a running agent and with its support bundle."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Output names its units, and states a verdict once."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from urllib.request import urlopen

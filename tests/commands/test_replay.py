@@ -1,7 +1,5 @@
 """`pinfold replay`: an invalid line affects only its own record, and `--check` reports the differences."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`pinfold status` with a running agent: tables, filters, pod name forms and output formats."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`pinfold status` and `pinfold explain` know a pin by the name and the state of its unit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands in a real pseudo-terminal, with a real agent on a machine with 256 CPUs, 8 NUMA nodes and 70 pods."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

@@ -1,7 +1,5 @@
 """`pinfold topology`: output formats, captured machines, and errors for invalid captures."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -8,8 +8,6 @@ first size, and each side continues from its own states. That compares the pod, 
 other harm to later pods. Other seeds can have losses that are older than your change, so compare them with HEAD.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -3,8 +3,6 @@
 Each side of a comparison runs the copy in its own commit, so a question consists of stored formats and plain values.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Histories of a node with two sockets. The lifetime model generates the pods and their sizes, and this adds devices."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

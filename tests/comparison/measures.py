@@ -1,7 +1,5 @@
 """What a user sees of a pod's allocation. Less is better, and the most important measure is first."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from pinfold.model.cpuset import node_ids

@@ -1,7 +1,5 @@
 """Makes each decision of some histories with two commits, from the same state, and counts the differences."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 Each commit continues from its own states, so the comparison sees what a resize leaves behind.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from random import Random
 

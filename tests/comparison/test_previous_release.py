@@ -1,7 +1,5 @@
 """A seeded sample of the comparison of placement decisions."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.comparison.measures import NEW_MARK, NEXT_POD

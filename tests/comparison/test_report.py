@@ -1,7 +1,5 @@
 """A listed trade excuses only a loss that ranks below its gain, and only up to its limit."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The losses against the previous release that are intended. Empty this list when a new version starts."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

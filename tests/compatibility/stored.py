@@ -1,7 +1,5 @@
 """Helpers for the tests that read the files of earlier releases."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`pinfold.client` and `pinfold.proto` work in a program that has its own module named `agent`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

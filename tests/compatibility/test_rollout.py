@@ -1,7 +1,5 @@
 """During a rollout, this release's components read what the agents of the previous release publish."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

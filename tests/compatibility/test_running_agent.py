@@ -1,7 +1,5 @@
 """Between an upgrade and the agent's restart, commands say to restart it. Those that start workloads or unpin them work."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

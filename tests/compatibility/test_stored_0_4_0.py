@@ -1,7 +1,5 @@
 """The files and annotations that pinfold 0.4.0 wrote are read completely, and keep their meaning. Never edit these fixtures."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """The files that pinfold 0.7.0 wrote are read completely, and keep their meaning. Never edit these fixtures."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import asdict

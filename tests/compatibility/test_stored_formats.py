@@ -1,7 +1,5 @@
 """The files and annotations that pinfold 0.2.0 and 0.3.0 wrote are read completely. Never edit these fixtures."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

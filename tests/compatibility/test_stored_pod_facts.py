@@ -1,7 +1,5 @@
 """The facts that releases up to 0.9.0 stored as annotations of a pod become fields, and no annotation can set them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

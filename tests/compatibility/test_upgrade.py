@@ -1,7 +1,5 @@
 """Earlier releases, installed from the git history, allocate for some pods. The upgrade keeps these allocations."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A setting that is no longer supported gets an error that names its replacement.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of loading the configuration: precedence of files and flags, origins of values, and error messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A test node with a real containerd with NRI enabled, a fake kubelet that lists pods, and the agent."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs a daemon's reconcile loop in a thread, with a state manager and sources provided by the test."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs the real reconcile loop and interference meter on a fake cgroup v2 kernel with test-controlled counters and clock."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A node whose kubelet pods have cgroups and tasks on a scripted kernel."""
 
-from __future__ import annotations
-
 import time
 from contextlib import contextmanager
 from dataclasses import replace

@@ -4,8 +4,6 @@ By default, the machine has CPUs 0-7 on two NUMA nodes and 16 GiB of memory, 4 G
 time: a write times out exactly when the disk blocks it, and every step polls the manifests.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Writes the state files that an agent finds at startup."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

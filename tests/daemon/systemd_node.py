@@ -1,7 +1,5 @@
 """A node with the systemd driver, on a scripted kernel and a fake systemd."""
 
-from __future__ import annotations
-
 import time
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """An exception in a lint, a hint, a meter, a scan of the host or an unused part costs only that result."""
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import time

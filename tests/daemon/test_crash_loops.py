@@ -1,7 +1,5 @@
 """Sends SIGKILL to a busy agent hundreds of times at random moments; no allocation is lost or moved."""
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A running agent on a failing disk, or killed at each file operation: rollback, readiness and automatic recovery."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An exception in an optional feature affects only the pods that use it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import contextmanager

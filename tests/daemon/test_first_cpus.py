@@ -1,7 +1,5 @@
 """A running agent keeps the first CPUs of a kubelet's containers, and says when it cannot."""
 
-from __future__ import annotations
-
 import copy
 import json
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The agent retains no name or UID of a terminated pod anywhere in memory, which would be an unbounded leak."""
 
-from __future__ import annotations
-
 import gc
 import random
 import re

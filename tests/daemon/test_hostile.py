@@ -1,7 +1,5 @@
 """A full agent with hostile manifests and clients: their input is never interpreted, and the agent keeps working."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import random
@@ -127,7 +125,7 @@ def test_garbage_on_one_socket_does_not_affect_others(agent: Agent, server: str)
                 client.sendall(
                     noise.choice((b"", b"GET / HTTP/1.1\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"{")) + data
                 )
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 continue  # it has had enough already
     assert_all_servers_respond(agent)
 

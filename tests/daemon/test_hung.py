@@ -1,7 +1,5 @@
 """Hanging disk and cgroup writes: the loop continues, allocations are kept, and a late write counts once it completes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

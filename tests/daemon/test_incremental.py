@@ -1,7 +1,5 @@
 """Incremental computation gives the same results as full computation, over seeded random histories of a node."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

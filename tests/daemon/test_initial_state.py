@@ -5,8 +5,6 @@ applied automatically and running pods are not touched. Other steps stay pending
 affected pods terminate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The real loop on a machine that is booted with `isolcpus=4-7`."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.checkpoints.formats.kubelet.handover import NEWEST, add_isolated_cpus_to_shared_pool, export

@@ -5,8 +5,6 @@ allocatable resources itself. On the captured machines, the sizes of the pods fo
 tests/reconcile/test_resize_model.py has the invariants of resizes on NUMA nodes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

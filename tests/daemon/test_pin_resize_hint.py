@@ -1,7 +1,5 @@
 """A pin whose new size is not applied is told to free memory only if its memory limit has to fall."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Resize by editing a manifest, with the agent as a process on a captured machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

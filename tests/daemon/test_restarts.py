@@ -1,7 +1,5 @@
 """Restarts move no pod on a full node, and clients never see the epoch or generation decrease."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Imports kubelet checkpoints and checks that running pods get their allocations back before free resources are counted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

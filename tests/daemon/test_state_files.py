@@ -1,7 +1,5 @@
 """The agent as a process with various state files: older, newer, saved under another policy, or imported from a kubelet."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The shipped alert rules, and `promtool` to check them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Selects and runs the blocks of the guides that need neither root nor a cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

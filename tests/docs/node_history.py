@@ -3,8 +3,6 @@
 This runs in the namespaces of `benchmarks.large_node`. Each scrape stands for one minute.
 """
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Helpers that read the documentation pages, their fenced blocks and their inline code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs the occupancy guide's program that finds the room on each node."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

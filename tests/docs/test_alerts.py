@@ -1,7 +1,5 @@
 """Evaluates all alert rules on the scrapes of a real agent (`node_history`), with simulated timestamps."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs the Python example of docs/reference/api.md against a real agent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

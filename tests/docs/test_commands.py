@@ -1,7 +1,5 @@
 """Every `pinfold ...` command line in a page, help text or hint uses commands and options that exist."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import shlex

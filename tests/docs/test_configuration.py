@@ -1,7 +1,5 @@
 """Tests that docs/reference/configuration.md lists exactly the schema's keys, and that documented configurations load."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The list of differences from the kubelet agrees with its tests and with the differences that `replay --check` accepts."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ tests/docs/guides runs those that need no root, with one module for each page. t
 tests/node_vm run those that need a cluster, systemd or a cgroup v2 kernel.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

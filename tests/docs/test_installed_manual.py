@@ -1,7 +1,5 @@
 """The manual that the wheel, the Debian package and the image install is complete without the repository."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Checks that the paths which INTERNALS.md names exist."""
 
-from __future__ import annotations
-
 import re
 
 from tests.docs.pages import ROOT, marked

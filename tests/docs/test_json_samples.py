@@ -1,7 +1,5 @@
 """Each sample in the reference of the JSON output is a part of what its command prints."""
 
-from __future__ import annotations
-
 import json
 import re
 import time
@@ -26,7 +24,7 @@ def select_shown(printed, sample):
     if isinstance(sample, dict):
         return {key: select_shown(printed[key], shown) for key, shown in sample.items()}
     if isinstance(sample, list) and sample:
-        return list(map(select_shown, printed, sample))
+        return list(map(select_shown, printed, sample, strict=False))
     return printed
 
 

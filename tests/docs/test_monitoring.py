@@ -1,7 +1,5 @@
 """Checks the dashboard, the alert rules and the metrics reference against real scrapes of the agent and the accountant."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

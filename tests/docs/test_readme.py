@@ -1,7 +1,5 @@
 """The README starts with two one-line commands, and a resize."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for `python -m release.reference` and the pages that list commands, gRPC APIs and limits."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

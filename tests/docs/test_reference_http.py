@@ -1,7 +1,5 @@
 """Compares the endpoint tables of docs/reference/api.md with the routes of real servers, in both directions."""
 
-from __future__ import annotations
-
 import http.client
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Validates real configurations, occupancy reports and status output against the published schemas and samples."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

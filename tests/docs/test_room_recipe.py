@@ -1,7 +1,5 @@
 """The room that the occupancy guide's program finds is what the node admits."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Asks the API server whether it would accept a write from the agent of a node."""
 
-from __future__ import annotations
-
 import json
 
 from tests.e2e.cluster import AGENT, Cluster

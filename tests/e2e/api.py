@@ -1,7 +1,5 @@
 """A client for the test cluster's API server. Starting kubectl takes too long for hundreds of calls."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -3,8 +3,6 @@
 The stock scheduler chooses the devices, and they are read from the claims, so the result does not depend on pinfold's own check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A DRA driver for the test cluster's workers, and claims for its devices."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The test cluster: start and stop its nodes, manage its objects, and install the chart."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

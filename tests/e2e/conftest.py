@@ -1,7 +1,5 @@
 """Fixtures for the cluster that all end-to-end tests share. pinfold is deployed as the Kubernetes guide describes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.cluster import Cluster

@@ -1,7 +1,5 @@
 """Temporarily restricts the cluster as administrators do for a dedicated node pool."""
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """A queue of GPU Jobs on the NUMA worker, while its agent or its device plugin fails or is replaced."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -6,8 +6,6 @@ The numbers are the devices on NUMA node 0, 1 and so on. A device's ID is NUMA_N
 by hand, so that the plugin shares no code with pinfold. It registers again when the kubelet restarts.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -4,8 +4,6 @@ The cluster tests and `benchmarks.cluster.bench_devices` run them on the worker 
 come from the kubelet's PodResources API, so the result does not depend on pinfold's own check of the alignment.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Scenarios that must end alike with the static kubelet and with pinfold's device plugin. Each returns what it has observed."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

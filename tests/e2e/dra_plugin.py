@@ -5,8 +5,6 @@
 `claims.py` publishes the driver's devices. The plugin creates the file `registered` in its directory when a kubelet accepts it.
 """
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -37,7 +35,7 @@ def serve(driver: str) -> None:
     socket.parent.mkdir(exist_ok=True)
 
     def describe(*_) -> bytes:
-        return b"".join(map(field, (1, 2, 3, 4), ("DRAPlugin", driver, str(socket), "v1.DRAPlugin")))
+        return b"".join(map(field, (1, 2, 3, 4), ("DRAPlugin", driver, str(socket), "v1.DRAPlugin"), strict=False))
 
     def note_registration(*_) -> bytes:
         marker.touch()

@@ -4,8 +4,6 @@ The pods have one container. Which CPUs a pod gets is the agent's choice, so the
 and that every other interface agrees with it. Each raises AssertionError at the first difference.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Seeded pods with 2, 4 and 8 GPUs under `best-effort`, and how many of their GPUs get local CPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

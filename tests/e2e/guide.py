@@ -1,7 +1,5 @@
 """Runs the cluster commands of the guides, as written, in a copy of the checkout."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

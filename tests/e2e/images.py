@@ -1,7 +1,5 @@
 """Container images made from packages, so that tests need no registry."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -5,8 +5,6 @@ Usage: python -m tests.e2e.inside_queues SCENARIO NAMESPACE [SEED]
 The namespace has a pod group of the same name, in a queue of the same name. Its pods are bound to the Node `simulated`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs `kubectl pinfold` against the test cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

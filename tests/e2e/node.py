@@ -1,7 +1,5 @@
 """One node of the test cluster (node.sh): run commands on it, disconnect it, and read the CPU affinity of its processes."""
 
-from __future__ import annotations
-
 import ctypes
 import http.client
 import os
@@ -92,7 +90,7 @@ class Node:
                 connection.sock.connect(METRICS)
                 connection.request("GET", "/metrics")
                 page = connection.getresponse().read().decode()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         found = re.search(rf"^{re.escape(name)} (\S+)$", page, re.M)
         return float(found[1]) if found else None

@@ -3,8 +3,6 @@
 The kubelet and the agent make their real decisions for that machine, but the kernel has other CPUs, so nothing is enforced.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Each group of the rotation has its own platform: a kernel for the virtual machin
 The programs in the directory KUBERNETES_BIN replace those of the Kubernetes package.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

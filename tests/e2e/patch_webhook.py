@@ -3,8 +3,6 @@
 python -m tests.e2e.patch_webhook CERTIFICATE KEY
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -1,7 +1,5 @@
 """A real Prometheus on the test cluster's node, and stand-ins for the Prometheus Operator."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Builds KAI-Scheduler's objects for the test cluster."""
 
-from __future__ import annotations
-
 from tests.e2e.cluster import NODE
 from tests.e2e.workloads import pod
 

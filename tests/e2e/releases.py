@@ -1,7 +1,5 @@
 """The images, manifests and charts of earlier releases, for upgrade tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold import __version__

@@ -6,8 +6,6 @@ It creates FILE.started whenever a resize is rejected for exceeding the limit. O
 requested cores, computed from the API server's watch events, and the outcomes of the requests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

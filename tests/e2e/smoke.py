@@ -4,8 +4,6 @@ It judges by the CPUs that the containers print, so it needs no access to the no
 It needs only kubectl, Helm and the standard library. `make test-smoke` runs it; see tests/README.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

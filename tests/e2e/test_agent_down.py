@@ -1,7 +1,5 @@
 """Containers that the kubelet starts while the agent pod is down."""
 
-from __future__ import annotations
-
 import json
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """An autoscaler's requests, with the values of its guide: from a resize that does not fit to a pinned replacement."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests, reconfigures, uninstalls and reinstalls pinfold as the guides describe, with and without Helm."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """`accountant.enabled` installs an accountant that enforces limits, receives the agents' reports and can be scraped."""
 
-from __future__ import annotations
-
 import json
 import sys
 

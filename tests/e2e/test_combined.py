@@ -4,8 +4,6 @@ Each round makes a seeded mix of changes at once, during a restart. When the clu
 `expected_totals`. PINFOLD_COMBINED_SEEDS selects other seeds, such as "2,3".
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re
@@ -104,7 +102,10 @@ def workers(machine, guide):
             starts = [threads.submit(stack.enter_context, bare_numa_worker(machine, KUBELET, name)) for name in WORKERS]
             image = threads.submit(machine.import_scheduler_image, machine)
             machine.wait("condition=Established", *(f"crd/{each}.{GROUP}" for each in ("queues", "podgroups")))
-            machine.apply(*(queue(name, 1000 * cpus) for name, cpus in LIMITS.items()), *map(pod_group, LIMITS, LIMITS))
+            machine.apply(
+                *(queue(name, 1000 * cpus) for name, cpus in LIMITS.items()),
+                *map(pod_group, LIMITS, LIMITS, strict=False),
+            )
             image.result()
             try:
                 machine.upgrade(VALUES)

@@ -1,7 +1,5 @@
 """The chart in a namespace with policies, and on a tainted node pool. test_chart.py and test_lifecycle.py uninstall there too."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

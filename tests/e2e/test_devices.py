@@ -1,7 +1,5 @@
 """CPUs beside devices, with real kubelets that are shown two NUMA nodes. `benchmarks.cluster.bench_devices` runs more seeds."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """A pod that the scheduler places although no exclusive CPU is free."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Follows docs/guides/kubernetes.md, and checks the resulting image, permissions and pinned pod."""
 
-from __future__ import annotations
-
 import json
 import re
 

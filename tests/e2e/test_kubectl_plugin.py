@@ -1,7 +1,5 @@
 """`kubectl pinfold` reports the CPUs that containers actually run on, even if the agent is paused, released or stopped."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """pinfold works with non-default kubelet settings, and a real kubelet starts from the exported checkpoints."""
 
-from __future__ import annotations
-
 import json
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """A reboot after which the API server starts late. The agent runs as a host service and starts before the kubelet."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import time

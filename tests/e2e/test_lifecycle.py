@@ -1,7 +1,5 @@
 """On three full nodes with a backlog, upgrading, reconfiguring, uninstalling and reinstalling the chart ends no workload."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Follows docs/guides/migration.md to migrate a node from the kubelet's static policy to pinfold and back."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION

@@ -1,7 +1,5 @@
 """A real Prometheus discovers and scrapes the agent, and evaluates the chart's rules."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The occupancy report agrees with the kubelet and the kernel, also during a resize."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

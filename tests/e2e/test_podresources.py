@@ -1,7 +1,5 @@
 """A monitoring pod reads PodResources at the kubelet's path."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

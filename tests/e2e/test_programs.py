@@ -1,7 +1,5 @@
 """With the chart's defaults, real programs have no error, stall or restart that they lack without pinfold (cgroup v1)."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The queue accountant, deployed as an admission webhook, enforces a queue's limit even during failovers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

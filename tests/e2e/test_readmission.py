@@ -3,8 +3,6 @@
 The worker is shown two NUMA nodes that the kernel does not have, so only the kubelet's decisions can be checked.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import replace

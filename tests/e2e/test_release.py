@@ -1,7 +1,5 @@
 """Installs pinfold from registries in the cluster's network: as the guide describes, and as a release from a fresh clone."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

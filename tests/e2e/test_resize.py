@@ -1,7 +1,5 @@
 """Resizes of a pinned pod, as the kubelet, a ResourceQuota and the container see them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

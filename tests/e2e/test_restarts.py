@@ -1,7 +1,5 @@
 """A restart of the agent, the kubelet or containerd moves no container, and pinning continues afterwards."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -3,8 +3,6 @@
 The scheduler uses both nodes.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A real program of an ordinary user follows its container's CPUs, with the capabilities of the chart."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import CPUSet

@@ -3,8 +3,6 @@
 tests/node_vm/test_kubelet.py does the same on cgroup v2 with the systemd driver.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

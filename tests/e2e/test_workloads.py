@@ -1,7 +1,5 @@
 """Short-lived, init and crashing containers start on their exclusive CPUs."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.pod import CPU_PREFERENCES

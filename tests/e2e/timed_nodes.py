@@ -1,7 +1,5 @@
 """Workers on which the benchmarks of `benchmarks.cluster` time what users wait for. Each method returns milliseconds."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

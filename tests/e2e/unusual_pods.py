@@ -1,7 +1,5 @@
 """Generates pods that the API server accepts, but that few clusters have. Each one requests one core in total."""
 
-from __future__ import annotations
-
 import random
 
 ONE_CORE = ("1", "1000m", "1.0", "1e0", "0.001k", "1000000u", "+1", "10E-1")

@@ -1,7 +1,5 @@
 """Pods for the cluster tests. Every container prints its allowed CPUs before it does anything else."""
 
-from __future__ import annotations
-
 import json
 
 from pinfold import __version__

@@ -1,7 +1,5 @@
 """Host processes that choose their own CPUs, on a simulated host. tests/node_vm uses real ones."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The agent is the oracle: each generated pod is first explained, and then really given to it.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -3,8 +3,6 @@
 pyfakefs has no locks, sockets, subprocesses or partial writes: tests of those use real files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

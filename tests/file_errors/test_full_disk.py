@@ -1,7 +1,5 @@
 """On a full disk, a write fails with its path, keeps the old content, leaves no partial file, and can be retried."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An unreadable file is reported with its path, and never treated as missing or empty."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Unreadable and disappearing sysfs files yield the correct topology or an error, never a wrong topology."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

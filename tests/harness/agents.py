@@ -1,7 +1,5 @@
 """Runs the real agent for tests, as a separate process in its own directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test certificates created with the openssl command: a CA, and key pairs that it signs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from dataclasses import dataclass

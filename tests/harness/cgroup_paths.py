@@ -1,7 +1,5 @@
 """The paths of the cgroups that a kubelet creates."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 
 from pinfold.model.cgroup_names import Driver, KubepodsCgroup

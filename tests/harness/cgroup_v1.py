@@ -1,7 +1,5 @@
 """A cgroup v1 tree of plain files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """An agent process beside a fake API server with resource claims (DRA)."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager
 from queue import Empty, SimpleQueue

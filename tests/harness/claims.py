@@ -1,7 +1,5 @@
 """Objects of dynamic resource allocation (DRA), as an API server sends them."""
 
-from __future__ import annotations
-
 from tests.support.kube.servers import pod
 
 DRIVER = "gpu.example.com"

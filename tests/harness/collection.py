@@ -1,7 +1,5 @@
 """A pytest plugin that lets parallel workers share the work of compiling the tests, and start with the tests that wait."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from pathlib import Path
 
@@ -60,7 +58,7 @@ class StaggeredCollection:
         return report
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> Generator[None, None, None]:
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> Generator[None]:
         """Restore the order before any other plugin sees it. All workers must report the same list."""
         items.sort(key=self._position)
         yield

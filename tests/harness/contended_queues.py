@@ -1,7 +1,5 @@
 """Small clusters whose queues compete for the GPUs of one node."""
 
-from __future__ import annotations
-
 from tests.parts.queues.manifests import QUEUE, Document, node, pod, queue, template
 
 

@@ -1,7 +1,5 @@
 """Builds custom resources that embed pod templates."""
 
-from __future__ import annotations
-
 RESOURCES = {"limits": {"cpu": 2, "memory": "1Gi"}}
 SPEC = {"containers": [{"name": "main", "image": "app", "resources": RESOURCES}]}
 TEMPLATE = {"spec": SPEC}

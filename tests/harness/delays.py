@@ -1,7 +1,5 @@
 """Seeded delays in the fake servers, which provoke races. They are off unless PINFOLD_TEST_DELAY_SEED is set."""
 
-from __future__ import annotations
-
 import os
 import random
 import threading

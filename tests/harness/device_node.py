@@ -1,7 +1,5 @@
 """An agent process beside a fake kubelet that has one GPU on each of two NUMA nodes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A fixture for an agent that writes to a private subtree of the host's cgroups."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Gets the most out of the few examples that a property test has without `--exhaustive`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """One simulated node and the scheduler extender's view of it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.parts.scheduler.rules.placement import PodPlacer, decode_pending_pod

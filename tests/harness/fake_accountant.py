@@ -1,7 +1,5 @@
 """A fake accountant on loopback, which receives an agent's reports."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

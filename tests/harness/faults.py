@@ -1,7 +1,5 @@
 """Fault injection for file operations: fail or kill the process at a chosen system call."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ The file FAULTS is empty, or contains one of:
     kill N             SIGKILL before the N-th operation after the file was written
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

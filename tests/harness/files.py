@@ -1,7 +1,5 @@
 """File operations for tests. The simulated kernels make a million in a run, so theirs avoid the cost of `pathlib`."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -5,8 +5,6 @@ descriptors: a pipe for the reply, standard output and standard error. The reply
 with the exit status.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -4,8 +4,6 @@ The process is forked from `tests.harness.fork_server` in tests of the default s
 benchmarks start a new interpreter, and so does every command for which a fork would not be equivalent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -18,7 +16,7 @@ import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, TypeAlias
+from typing import IO, Any
 
 PINFOLD = (sys.executable, "-m", "pinfold")
 _CHECKOUT = Path(__file__).resolve().parents[2]
@@ -73,7 +71,7 @@ class ForkedProcess:
         return int(line)
 
 
-Process: TypeAlias = "subprocess.Popen[bytes] | ForkedProcess"
+type Process = subprocess.Popen[bytes] | ForkedProcess
 
 
 class ForkServer:

@@ -1,7 +1,5 @@
 """gRPC servers for fakes, with the delays of `tests.harness.delays`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

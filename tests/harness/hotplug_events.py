@@ -1,7 +1,5 @@
 """A fake source of the kernel's hotplug events."""
 
-from __future__ import annotations
-
 import queue
 
 

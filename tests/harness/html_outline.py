@@ -1,7 +1,5 @@
 """Parses an HTML page into elements and text for assertions."""
 
-from __future__ import annotations
-
 from html.parser import HTMLParser
 
 VOID = {"meta", "link", "rect", "br", "wbr", "input"}

@@ -1,7 +1,5 @@
 """Settings with a name that pinfold ignores, and similar settings that are valid."""
 
-from __future__ import annotations
-
 # The settings, the ignored key, and a part of the advice. The chart's tests use both tables too.
 IGNORED = [
     ({"systemReserved": {"cpus": "2"}}, "systemReserved.cpus", "did you mean cpu?"),

@@ -1,7 +1,5 @@
 """Captured and generated machines for the model-based tests, from fixtures/sysfs and from the optional corpus."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pytest marks that depend on the user who runs the tests."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

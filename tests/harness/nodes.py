@@ -1,7 +1,5 @@
 """Test helpers that build machines, resource managers and pods, and format allocations as text."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

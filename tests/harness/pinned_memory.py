@@ -1,7 +1,5 @@
 """Builds states with any memory allocations, on two NUMA nodes of 8 GiB."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The PodResources view of some pods, from the agent's own builder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """Compact pod builders for tests, and a Hypothesis strategy for arbitrary pods."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """TCP ports for the servers that tests and benchmarks start in other processes."""
 
-from __future__ import annotations
-
 import atexit
 import socket
 from collections import deque

@@ -1,7 +1,5 @@
 """Reduces the cost of the reports that parallel workers send to the controller."""
 
-from __future__ import annotations
-
 import io
 import time
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for the resize of a pod, and for a node's history of resizes with its occupancy reports."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -5,8 +5,6 @@
 The external test vectors are not used. Only code that runs in the test process counts, not code in subprocesses.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import sys

@@ -1,7 +1,5 @@
 """Builds container cgroup names as containerd and CRI-O do. `pinfold.model.cgroup_names` parses them."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from pinfold.model.cgroup_names import Driver

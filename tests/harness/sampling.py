@@ -1,7 +1,5 @@
 """The marks `sampled` and `long(light=True)`, for tests that are outside the default suite only because of their CPU time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Reads the samples of a metric from a running agent."""
 
-from __future__ import annotations
-
 import urllib.request
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -4,8 +4,6 @@ A run creates about a hundred thousand small files, and flushes thousands. A Uni
 `TMPDIR` is only the last choice. With `--basetemp`, a run uses that directory instead, and keeps the files.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A simulated machine with a systemd service, on which tests run `pinfold pin`."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

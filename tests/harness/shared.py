@@ -1,7 +1,5 @@
 """Locations of recorded decisions: a selection in fixtures/, and the optional full set beside the repository."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator

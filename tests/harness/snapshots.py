@@ -1,7 +1,5 @@
 """Builds the value that stands for a node in `admit_pod` and `explain`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

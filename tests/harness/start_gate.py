@@ -1,7 +1,5 @@
 """Runs the start gate between a fake runtime, a scripted kernel and a fake kubelet."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

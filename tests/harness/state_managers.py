@@ -1,7 +1,5 @@
 """Test helpers that start and reconcile a StateManager on a real state directory, without sockets or threads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

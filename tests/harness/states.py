@@ -1,9 +1,6 @@
 """A small example state for tests, and a Hypothesis strategy for arbitrary states."""
 
-from __future__ import annotations
-
 from fractions import Fraction
-from typing import TypeVar
 
 from hypothesis import strategies as st
 
@@ -29,8 +26,6 @@ from pinfold.model.state import (
     Shortfall,
     State,
 )
-
-V = TypeVar("V")
 
 EPOCH = Epoch(1_700_000_000, "00112233445566aa")
 
@@ -71,7 +66,7 @@ labels = st.from_regex(r"[a-z0-9]([-a-z0-9]{0,8}[a-z0-9])?", fullmatch=True)
 pods = st.builds(_pod, labels, labels, st.integers(0, 10**6).map(lambda millis: Fraction(millis, 1000)))
 
 
-def dicts(values: st.SearchStrategy[V]) -> st.SearchStrategy[dict[str, V]]:
+def dicts[V](values: st.SearchStrategy[V]) -> st.SearchStrategy[dict[str, V]]:
     return st.dictionaries(names, values, max_size=3)
 
 

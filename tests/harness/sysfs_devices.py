@@ -1,7 +1,5 @@
 """Adds devices to a generated sysfs tree."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """Runs a command in a pseudo-terminal, and returns the lines that a user would see."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

@@ -1,7 +1,5 @@
 """Reads the kernel's statistics for a thread of this process."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

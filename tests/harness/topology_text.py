@@ -1,7 +1,5 @@
 """The output of `pinfold topology` as one text."""
 
-from __future__ import annotations
-
 from pinfold.topology.display.text import render_lines
 from pinfold.topology.hardware import Topology
 

@@ -1,7 +1,5 @@
 """Real kernel events reach every listener on the machine, so the tests that trigger or count them take turns."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

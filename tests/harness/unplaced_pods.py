@@ -1,7 +1,5 @@
 """Builds a node whose pods are unplaced, and so may be evicted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

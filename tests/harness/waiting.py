@@ -1,16 +1,12 @@
 """The one way in which tests wait. Standard library only: scripts inside test machines import it too."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
-T = TypeVar("T")
 TIMEOUT_SECONDS = 30.0  # an upper bound for a busy machine; a passing test never waits this long
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     describe: Callable[[], object] | str = "",
     *,

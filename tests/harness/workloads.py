@@ -1,7 +1,5 @@
 """Builds the built-in workload kinds of Kubernetes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 SPEC = {"containers": [{"name": "main", "resources": {"limits": {"cpu": 2, "memory": "1Gi"}}}]}

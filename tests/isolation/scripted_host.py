@@ -1,7 +1,5 @@
 """A simulated host with CPUs 0-7 on two NUMA nodes, and a fake irqbalance. tests/node_vm uses real ones."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """No thread of the host loses its affinity to host isolation, and no service fails to start. tests/node_vm has real kernels."""
 
-from __future__ import annotations
-
 import errno
 import random
 from dataclasses import replace

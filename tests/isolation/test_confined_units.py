@@ -1,7 +1,5 @@
 """Host isolation beside units with CPUAffinity= or AllowedCPUs=. tests/node_vm compares the reader with systemd."""
 
-from __future__ import annotations
-
 import random
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """irqbalance bans exactly the exclusive CPUs and its own list."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from contextlib import ExitStack

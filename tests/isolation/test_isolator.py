@@ -1,7 +1,5 @@
 """Tests of isolating and restoring a simulated host."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Generates the mistakes that a user can make in a word, a YAML document or a command line, one at a time."""
 
-from __future__ import annotations
-
 import copy
 import os
 import random

@@ -1,7 +1,5 @@
 """Runs `pinfold config check` on a configuration whose paths are in a test's directory."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Extracts what the guides and examples/ have a user write, so that a new guide is tested without a change here."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

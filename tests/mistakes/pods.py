@@ -1,7 +1,5 @@
 """Builds pods and workloads, and returns what `explain` and a running agent say about their metadata."""
 
-from __future__ import annotations
-
 import json
 
 from pinfold.daemon.observe.observer import PodSources

@@ -1,7 +1,5 @@
 """A simulated agent whose accountant reads queue files, connected as in `pinfold run`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

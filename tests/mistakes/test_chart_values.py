@@ -1,7 +1,5 @@
 """No mistake in the chart's values is silent: its schema, its notes or `pinfold doctor`, which the notes recommend, name it."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cache

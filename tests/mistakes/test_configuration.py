@@ -1,7 +1,5 @@
 """No mistake in a configuration of the guides or in its file's name is silent."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import PurePosixPath

@@ -4,8 +4,6 @@ Every command line is parsed. Those that only read are also run, beside an agent
 `pin` and `unpin` are run with a simulated systemd.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """No mistake in a label or an annotation is silent in `explain` or `status`, and the remedy has the right key and place."""
 
-from __future__ import annotations
-
 import copy
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """No mistake outside the metadata of a guide's manifest is silent in `pinfold explain`."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

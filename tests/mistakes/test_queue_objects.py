@@ -1,7 +1,5 @@
 """A mistake in the queue objects changes nothing, or `config check` and `status` name the file, the field and the remedy."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

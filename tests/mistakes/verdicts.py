@@ -1,7 +1,5 @@
 """Decides whether a mistake is silent, and checks a seeded sample of mistakes against a list of exceptions."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of building and parsing cgroup names for both drivers and runtimes, and of rejecting unsafe names."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path, PurePosixPath
 

@@ -1,7 +1,5 @@
 """Tests of the kubelet's conversions between CPUs, shares, weight and quota, with values from a real node."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cgroup_settings import NO_LIMIT, Observed, Settings, quota_of, shares_differ, shares_of, weight_of

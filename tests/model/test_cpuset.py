@@ -1,7 +1,5 @@
 """Tests for CPUSet and the kernel's list format."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

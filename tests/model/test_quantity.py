@@ -1,7 +1,5 @@
 """Tests that Kubernetes quantities are exact, and are parsed and printed as in Go."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for sums, maxima and pod-wide aggregation of resource lists."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 

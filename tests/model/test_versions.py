@@ -1,7 +1,5 @@
 """Tests of the differences between Kubernetes 1.36, 1.37 and later versions."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """As much of an API server as a kubelet needs to run and resize pods. It does not resize static pods."""
 
-from __future__ import annotations
-
 import json
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """Fixtures that all virtual node scenarios share."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

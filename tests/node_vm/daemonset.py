@@ -4,8 +4,6 @@ Its security context, namespaces, mounts, arguments and probes are the chart's. 
 CPUs, so the container is busybox with the guest's Python and the wheel mounted into it.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

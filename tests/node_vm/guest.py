@@ -4,8 +4,6 @@ Runs as root with the guest's own Python. /job has pinfold (site/, also mounted 
 the shipped unit files (systemd/), and out/ for results.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

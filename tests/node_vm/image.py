@@ -4,8 +4,6 @@ Units in it mount the second disk, run its `run.sh` and power off, so the node n
 loop devices (mmdebstrap(1), mke2fs -d).
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from pathlib import Path

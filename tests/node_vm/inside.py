@@ -1,7 +1,5 @@
 """Guest steps for `test_node.py`: the unit with pods from manifests, `pinfold exec`, hotplug and restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 The steps span a reboot. They leave the host without pins, for those of `inside_isolation.py`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A guest step of `test_services.py`: whether a client can connect to a pinned server behind the firewall of system.slice."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

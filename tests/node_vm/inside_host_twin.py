@@ -3,8 +3,6 @@
 Each step returns a snapshot for `tests.twin`. The first snapshot shows the host without pinfold.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

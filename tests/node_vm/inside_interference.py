@@ -2,8 +2,6 @@
 remote memory.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

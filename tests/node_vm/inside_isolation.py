@@ -3,8 +3,6 @@
 The steps of `inside_default_isolation.py` run first.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

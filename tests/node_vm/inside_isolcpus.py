@@ -3,8 +3,6 @@
 The steps of `inside_host_twin.py` and `inside_package.py` run first, while pinfold is not installed yet.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

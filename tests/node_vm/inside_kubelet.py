@@ -1,7 +1,5 @@
 """Guest steps for `test_kubelet.py`: static pods of a standalone kubelet, on containerd with NRI and the systemd driver."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -7,8 +7,6 @@ Each NUMA node has 1 GiB. The steps run between those of `inside_twin.py`. The p
     near  a pod-level allocation, which a repair shortens
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 After each change, the twins' slice gets the CPUs that should remain, with `AllowedCPUs=`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

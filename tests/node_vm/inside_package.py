@@ -1,7 +1,5 @@
 """Guest steps for `test_isolcpus.py`: the Debian package from `apt install` to `apt purge`, beside running services."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

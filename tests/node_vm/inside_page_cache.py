@@ -1,7 +1,5 @@
 """A guest step that lowers the memory of pods whose limits are full of cache, several at once."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

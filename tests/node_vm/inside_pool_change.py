@@ -1,7 +1,5 @@
 """Guest steps for the benchmark `systemd`: a pinned pod arrives and leaves beside shared pods, under each manager in turn."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

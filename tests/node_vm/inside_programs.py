@@ -3,8 +3,6 @@
 The machine has no boot to spare for each history, so only the cluster's test has the reboot.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import tempfile

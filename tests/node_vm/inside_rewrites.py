@@ -3,8 +3,6 @@
 Until its first reload, systemd knows no cpuset of a container's scope, and writes an empty one. Linux accepts that since 7.0.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Guest steps for `test_services.py`: docs/guides/systemd.md with Redis, Podman and Docker, then a reboot without an agent."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

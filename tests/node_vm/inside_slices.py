@@ -7,8 +7,6 @@ No periodic pass repairs anything.
     main  exclusive CPUs, and a container `side` with a fraction of a CPU
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

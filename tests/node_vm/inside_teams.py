@@ -1,7 +1,5 @@
 """Guest steps for `test_interference.py`, whose boot they share: the services of docs/optional/teams.md."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 They follow those of `inside_kubelet.py`, and end by uninstalling pinfold.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

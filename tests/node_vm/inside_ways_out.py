@@ -5,8 +5,6 @@ main     1 exclusive CPU, and a container `side` with a fraction of a CPU; grows
 gpu      has its cpuset in its spec since its creation, and a device from a hook; later outgrows its NUMA node
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Boots the virtual node in qemu, with KVM or emulation: 2 sockets x 2 cores x 2 threads, 2 NUMA nodes, cgroup v2, systemd."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

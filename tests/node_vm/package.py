@@ -1,7 +1,5 @@
 """Prepares the Debian package for a virtual machine."""
 
-from __future__ import annotations
-
 import re
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real program whose threads have requested affinities. It runs in the virtual machines, the cluster and the benchmarks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

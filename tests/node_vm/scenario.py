@@ -1,7 +1,5 @@
 """Runs a guest script on a new virtual node, through one boot or several."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ Timings under emulation are unrealistic, but the guest kernel accounts for CPU t
 The same boot then runs the services of docs/optional/teams.md.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

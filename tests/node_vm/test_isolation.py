@@ -3,8 +3,6 @@
 `inside_default_isolation.py` has the steps for the default, and `inside_isolation.py` those for `enforcement.hostIsolation`.
 """
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The steps are in `inside_host_twin.py`, `inside_package.py` and `inside_isolcpus.py`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

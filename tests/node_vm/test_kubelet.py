@@ -17,8 +17,6 @@ Then `inside_twin.py` runs the same seeded pods under the static kubelet and und
 `inside_page_cache.py` lowers memory limits that are full of cache. `inside_programs.py` resizes real programs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

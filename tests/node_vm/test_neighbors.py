@@ -3,8 +3,6 @@
 Their twins run under plain `AllowedCPUs=`. The steps are in `inside_neighbors.py`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@
     .venv/bin/python -m pytest tests/node_vm/test_node.py --exhaustive
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs docs/guides/systemd.md with real systemd, Redis, Podman and Docker, and checks the result in the kernel."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

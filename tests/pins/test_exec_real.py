@@ -1,7 +1,5 @@
 """Tests of `pinfold exec` with real commands, real cgroups and a real control socket."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

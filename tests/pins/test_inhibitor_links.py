@@ -1,7 +1,5 @@
 """When the path that keeps an evicted service from starting exists."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path

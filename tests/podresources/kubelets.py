@@ -1,7 +1,5 @@
 """A fake of the kubelet's PodResources socket: a real gRPC server with scripted responses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Bursts of concurrent calls: the resources that clients can use are limited, and every call gets a response."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Tests for PodResources responses: exact bytes, ordering, and comparison with a real kubelet's responses."""
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -1,7 +1,5 @@
 """Misbehaving PodResources clients are rejected without affecting other clients."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """Polling a kubelet that has thousands of devices, and that lists them in another order each time."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 import pytest

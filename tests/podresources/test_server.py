@@ -1,7 +1,5 @@
 """The PodResources server over real sockets, called through generated stubs like a monitoring agent."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

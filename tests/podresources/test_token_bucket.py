@@ -1,7 +1,5 @@
 """The token bucket rate limiter, with a fake clock."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

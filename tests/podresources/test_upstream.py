@@ -1,7 +1,5 @@
 """Devices from an upstream PodResources server are merged into the responses of a running agent."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

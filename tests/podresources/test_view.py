@@ -1,7 +1,5 @@
 """Tests of the PodResources view: which pods and containers are listed, their order, and pod-level allocations."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

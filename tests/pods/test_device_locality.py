@@ -1,7 +1,5 @@
 """The NUMA nodes of devices, in a tree with the kernel's layout of directories and links."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """CPU topologies for selection tests, built from a text drawing or from regular dimensions."""
 
-from __future__ import annotations
-
 from pinfold.topology.machine import CPUTopology, RawCPU, discover
 
 

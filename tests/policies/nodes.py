@@ -1,7 +1,5 @@
 """Builders for small test nodes: CPUs and memory per NUMA node, resource managers, and pods."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.model.cpuset import CPUSet

@@ -3,8 +3,6 @@
 The model knows only what the test did: the size that it has requested for each pod, and where it has put the pod's devices.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """CPU preferences: their syntax, their rejections, and what changes them. See also `reconcile/test_preferences_model.py`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

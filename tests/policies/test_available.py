@@ -1,7 +1,5 @@
 """The amount reported as available on a NUMA node is exactly what admission can allocate to one pod there."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

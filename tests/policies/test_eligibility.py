@@ -1,7 +1,5 @@
 """Tests of which pods and containers are eligible for exclusive CPUs and pinned memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.pod import Pod, PodStatus, QOSClass, ResourceRequirements

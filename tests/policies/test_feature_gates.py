@@ -1,7 +1,5 @@
 """Tests of feature gates: the defaults of a release, explicit overrides, and AllAlpha and AllBeta."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields
 

@@ -1,7 +1,5 @@
 """Tests of the Go-style formatting used in the kubelet's messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.policies.go_text import print_bytes, print_map, quote

@@ -1,7 +1,5 @@
 """NUMA nodes that lack CPUs or memory: admission, `cpuset.mems`, adoption and `pinfold status`."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of starting the resource managers. The kubelet's error messages are in tests/tools/replay/records/startup.jsonl."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of node fit, the admission check against the node's allocatable resources."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

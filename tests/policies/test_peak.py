@@ -1,7 +1,5 @@
 """A pod holds its peak request, and no more. NUMA node 0 has CPUs 1-3 and 7 GiB for pods, and node 1 has CPUs 4-7 and 8 GiB."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

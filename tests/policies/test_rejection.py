@@ -1,7 +1,5 @@
 """Tests of rejections: the status reason, the kubelet's message, the hint and the rule."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """The worked examples in the package docstrings match the code's behavior."""
 
-from __future__ import annotations
-
 import pinfold.policies.admission
 import pinfold.reconcile
 from pinfold.pods.desired import DesiredPod

@@ -1,7 +1,5 @@
 """The programs, and a client for each. Standard library only: the virtual machines import this too."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Sequence

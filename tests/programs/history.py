@@ -4,8 +4,6 @@ All servers run in one Guaranteed container, because the cluster has only one CP
 library only: the virtual machines import this too.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

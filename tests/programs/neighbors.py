@@ -3,8 +3,6 @@
 Standard library only: the virtual machines import this too.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Installs the programs of `catalog.py` from Debian 12, into a cached directory that the containers mount."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.programs.catalog import POSTGRESQL_BIN

@@ -1,7 +1,5 @@
 """The loop around `decide` that the test nodes of this package share. Each subclass only says how its pods are observed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.checkpoints.repair.plan import DEFAULT_TOLERANCE_BYTES

@@ -1,7 +1,5 @@
 """A node with GPUs and NICs, on which a test creates, resizes and repairs pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.checkpoints.repair.apply import plan_repair

@@ -1,7 +1,5 @@
 """A node whose pods come from a kubelet, which has already granted their sizes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.daemon.publish.pod_events import PodEvents

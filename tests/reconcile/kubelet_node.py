@@ -1,7 +1,5 @@
 """A test node that is reconciled beside a kubelet with devices."""
 
-from __future__ import annotations
-
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import DeviceNodes, NodeDevices
 from pinfold.model.pod import Pod

@@ -16,8 +16,6 @@ It drives the agent's `StateManager`, and judges with its own arithmetic on plai
 Every exemption from a rule states its reason.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import copy
 from dataclasses import replace
@@ -245,7 +243,7 @@ class Life(Model):
             placed = [
                 uid for uid, record in self.state.pods.items() if record.degraded or uid in self.state.grants.holders
             ]
-            self.policies = {uid: Policy(*map(min, self.policies.get(uid, now), now)) for uid in placed}
+            self.policies = {uid: Policy(*map(min, self.policies.get(uid, now), now, strict=False)) for uid in placed}
             if self.state is before:
                 if now.topology >= RESTRICTED:
                     self.widths = self.widths | {

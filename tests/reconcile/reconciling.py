@@ -1,7 +1,5 @@
 """A test node that is reconciled repeatedly, as the agent does it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

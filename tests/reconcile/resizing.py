@@ -1,7 +1,5 @@
 """A test node whose pods are resized: the desired manifests, the results of cgroup writes, and the decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

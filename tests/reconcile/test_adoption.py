@@ -1,7 +1,5 @@
 """Tests of adoption: unknown containers keep an allocation that their cgroups prove, and otherwise stay shared."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

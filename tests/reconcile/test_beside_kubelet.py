@@ -1,7 +1,5 @@
 """Tests of kubelet-managed pods: none is rejected or moved, and missing allocations are reported and retried."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The cpuset with which a running container has started is recorded, and the container keeps one of those CPUs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

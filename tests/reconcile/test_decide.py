@@ -1,7 +1,5 @@
 """Tests of successive reconciliations: which pods are admitted, kept, released and retried."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

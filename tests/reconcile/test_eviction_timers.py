@@ -1,7 +1,5 @@
 """Tests of which unplaced pods are evicted, and when."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Pods with several GPUs, unpinned pods with GPUs, and the preference one-numa-node."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Resizes that a kubelet has granted: fractional requests, the CPUs that a shrinking container keeps, and waiting for room."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """An exception in an admission handler affects only that handler's pods. The tests run the agent's whole loop."""
 
-from __future__ import annotations
-
 import inspect
 import traceback
 

@@ -1,7 +1,5 @@
 """Tests of admitted pods over successive reconciliations: when allocations are kept and when they are released."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.state import PodPhase

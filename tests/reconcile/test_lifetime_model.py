@@ -1,7 +1,5 @@
 """Generated histories of a node, checked against the rules of `lifetime_model.py`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness.machines import EVERY, UNUSUAL

@@ -1,7 +1,5 @@
 """Tests of editing a running pod's manifest: an edit that would be rejected is reported and terminates nothing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of desired pods that are not admitted yet: retries, UIDs, and the logging of rejections."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """One rule chooses the NUMA nodes of new, resized and repaired pods (`pinfold.policies.cpumanager.node_choice`)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

@@ -1,7 +1,5 @@
 """What a change of a pin's CPU preferences means for the other pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.pod import CPU_PREFERENCES

@@ -1,7 +1,5 @@
 """Tests of converting the pod statuses that kubelets write into pod records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Pods with random CPU preferences on captured machines. The expected CPUs come from a separate reading of sysfs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`explain` predicts what the agent does with the edited manifest of a running pod."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

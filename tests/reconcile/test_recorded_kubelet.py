@@ -1,7 +1,5 @@
 """Replays recorded kubelet responses in which pods start, are resized, crash, survive a kubelet restart and terminate."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """Tests of recovery: running pods that are missing from the state are adopted before new pods are admitted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What waiting resizes reserve, and what that costs other pods. A node has CPUs 0-7 and 8-15, and 64 GiB on each NUMA node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import click

@@ -1,7 +1,5 @@
 """Random arrivals, departures and resizes. test_lifetime_model.py adds the events that change the node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness.machines import EVERY, UNUSUAL, UNUSUAL_SHARED

@@ -1,7 +1,5 @@
 """The message for a container that waits for its pod's allocation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A pod's record says whether a resize was accepted, and whether the pod was deleted by force."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

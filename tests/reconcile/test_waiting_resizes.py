@@ -1,7 +1,5 @@
 """Tests of pending resizes: which are retried, in which order, and what they release for other pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the desired pods: their UIDs, and which manifest wins if two share a UID or a name."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import permutations

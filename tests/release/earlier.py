@@ -1,7 +1,5 @@
 """The source trees of earlier releases, from the git history."""
 
-from __future__ import annotations
-
 import compileall
 import io
 import subprocess

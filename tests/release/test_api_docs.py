@@ -1,7 +1,5 @@
 """The documentation of the public Python API builds without warnings."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

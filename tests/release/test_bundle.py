@@ -1,7 +1,5 @@
 """Unit tests of the offline bundle builder. tests/systemd/test_install_from_clone.py builds and installs a complete bundle."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`.ci/run` selects its stages, runs them in order, and leaves no process behind."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

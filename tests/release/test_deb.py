@@ -1,7 +1,5 @@
 """Unit tests of the Debian package's build. tests/systemd and tests/node_vm build and install the package."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The container image builds from the checkout, on a base image assembled from Debian packages, and runs."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """requirements.lock matches pyproject.toml and works with any package index."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The man page and the completion scripts match the current commands, and the real tools can read them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The release targets reject wrong input before they build or push anything. tests/e2e/test_release.py builds a release."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`pinfold --version` prints the commit of a build or a checkout, or "unknown"."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

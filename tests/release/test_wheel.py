@@ -1,7 +1,5 @@
 """The wheel is pure Python and platform-independent, regardless of the build environment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

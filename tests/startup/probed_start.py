@@ -3,8 +3,6 @@
 Each probe writes a line to stdout: `probe`, the listeners that accept a connection, and those that report readiness, as JSON.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """The agent reports configuration files that differ in meaning from the configuration that it runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

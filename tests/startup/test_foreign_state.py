@@ -1,7 +1,5 @@
 """An agent without a source of Kubernetes pods does not drop the allocations of the chart's agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

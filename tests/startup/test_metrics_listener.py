@@ -1,7 +1,5 @@
 """The listener of the section `metrics`: metrics and health for any client, and nothing else."""
 
-from __future__ import annotations
-
 import http.client
 from collections.abc import Iterator
 from pathlib import Path

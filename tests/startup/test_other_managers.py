@@ -1,7 +1,5 @@
 """Another agent conflicts with this one only if it writes the node's cgroups."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

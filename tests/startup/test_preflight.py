@@ -1,7 +1,5 @@
 """`config check` reports the same errors as `run`, in the same words, without changing anything."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The agent as a process: allocations for manifests, across restarts and kills."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Any local user can listen on one of the agent's ports. That must not keep the agent from pinning."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

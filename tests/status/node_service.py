@@ -1,7 +1,5 @@
 """A fixture that serves the node service on a socket."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rejection is counted for the resource manager that caused it."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.quantity import Quantity

@@ -1,7 +1,5 @@
 """Metrics: computed from the state at the scrape, under the kubelet's names, types and labels."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path

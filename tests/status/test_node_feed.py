@@ -1,7 +1,5 @@
 """The count and size limits on the changes that are retained for watchers, with any number of pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """GetOccupancy and WatchOccupancy: a client that applies every event always has the report of that generation."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The status page marks CPUs that are neither free nor in use, and links to the queue page and back."""
 
-from __future__ import annotations
-
 import re
 from urllib.request import urlopen
 

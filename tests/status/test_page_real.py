@@ -1,7 +1,5 @@
 """The status page in a real browser, from a real agent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

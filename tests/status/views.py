@@ -1,7 +1,5 @@
 """Node views for server tests: a small machine, and pods admitted by the real policy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.daemon.publish.published_state import ModeFilter

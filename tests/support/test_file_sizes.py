@@ -1,7 +1,5 @@
 """A file above its size limit is rejected before it is read, and an endless input before it fills the memory."""
 
-from __future__ import annotations
-
 import io
 import re
 import subprocess

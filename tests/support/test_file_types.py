@@ -1,7 +1,5 @@
 """A path that cannot be examined is never treated as missing, on any version of Python."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the format of log lines and errors on the journal, a terminal, and other streams."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import json

@@ -4,8 +4,6 @@ Each cache directory is named after its build recipe, so a changed recipe causes
 time; it is then rebuilt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Runs a guide's commands in a copy of the checkout."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A copy of the checkout, and the Debian package that is built in it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

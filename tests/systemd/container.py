@@ -4,8 +4,6 @@ The root is an in-memory overlay, so only what the program writes to /out persis
 with the host, so a test that uses them must name a cgroup to remove afterwards.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

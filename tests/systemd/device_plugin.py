@@ -3,8 +3,6 @@
 It runs with the package's Python. No agent provides tokens there, so the plugin starts from a saved list.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A fenced block marked `sh` contains commands that are run with the rest of their
 contains their output. A block marked `bash` needs a setup of its own, so a dedicated test runs it (see `bash_blocks`).
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

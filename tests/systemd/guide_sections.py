@@ -1,7 +1,5 @@
 """The sections of the guides that the systemd container and the virtual machine with services run, by guide."""
 
-from __future__ import annotations
-
 # `inside.py` runs these.
 HEADINGS = {
     "device-plugin.md": ("Under systemd",),

@@ -7,8 +7,6 @@ Reads /job/install.json: {"parent": cgroup name, "sections": {heading: [block of
 the installation guide of 0.2.0, ...]}. Writes /out/seen.json.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

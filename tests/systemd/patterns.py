@@ -1,7 +1,5 @@
 """The steps of `test_patterns.py` in the container: `systemctl stop 'pinfold*'` beside each kind of workload."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

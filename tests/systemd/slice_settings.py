@@ -1,7 +1,5 @@
 """The steps of `test_slice_settings.py` in the container, across two boots. Each runs the hints that it gets."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

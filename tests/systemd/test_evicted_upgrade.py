@@ -1,7 +1,5 @@
 """An upgrade starts no evicted service. The steps are in `evictions/upgrade.py`."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 import subprocess

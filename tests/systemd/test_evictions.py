@@ -3,8 +3,6 @@
 The steps are in `evictions/twin.py`. The cpuset controller is simulated; `tests/node_vm/inside_teams.py` checks the CPUs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """Checks that the example configuration is valid, both as shipped and with its optional settings uncommented."""
 
-from __future__ import annotations
-
 import re
 import sysconfig
 from fnmatch import filter as matching

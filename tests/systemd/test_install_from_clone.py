@@ -3,8 +3,6 @@
 The bundle is installed on a minimal Debian 12 that has Python but no network.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

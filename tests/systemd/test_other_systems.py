@@ -1,7 +1,5 @@
 """The Debian package with the version numbers and the Pythons of systems that the tests cannot boot."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A pattern for the agent's units stops no workload under a real systemd. The steps are in `patterns.py`."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -7,8 +7,6 @@ The container cannot test cgroup v2 or Delegate=. It uses the host's v1 controll
 `inside.py` remounts writable.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

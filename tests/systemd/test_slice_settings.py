@@ -3,8 +3,6 @@
 The steps are in `slice_settings.py`. `tests/node_vm/inside_firewall.py` checks that the kernel enforces a copy.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.systemd.two_boots import run_two_boots, step

@@ -1,7 +1,5 @@
 """Runs a scenario with the checkout's code in a container, across two boots. See `evictions/host.py`."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -4,8 +4,6 @@ Runs as root with pinfold's own Python. systemd does not manage cpusets on cgrou
 processes and properties. tests/node_vm checks the CPUs.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Text that users read refers to the manual as `pinfold docs PAGE`, and only to pages that exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of building the machine model: socket, core and uncore cache ids, and memory amounts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

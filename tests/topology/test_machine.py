@@ -1,7 +1,5 @@
 """Tests for the kubelet-style topology discovery: core grouping, core IDs and uncore caches."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import format_list

@@ -4,8 +4,6 @@ Both are snapshots with the settings "CPU time" (millicores), "CPU weight" and "
 lowest of all bounds on the container, including its pod's and the size of its cpuset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The deliberate differences between a node with the static kubelet and a node with pinfold."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Compares a node that has pinfold with its baseline: a node with the static kubelet, or the same host without pinfold."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The deliberate differences between a host without pinfold and the same host with pinfold."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.twin.compare import ABSENT, Allowed, Difference

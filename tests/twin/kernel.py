@@ -3,8 +3,6 @@
 As a program, it reads a JSON object of pods by name, and prints their snapshot.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import stat

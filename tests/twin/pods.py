@@ -1,7 +1,5 @@
 """The seeded pods that both sides of a twin test run."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any

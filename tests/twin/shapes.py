@@ -4,8 +4,6 @@ A shape is a pod's spec in which each container has only its name, restart polic
 The API server accepts every shape.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

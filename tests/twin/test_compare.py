@@ -1,7 +1,5 @@
 """The comparison of the twin tests overlooks nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.docs.pages import ROOT

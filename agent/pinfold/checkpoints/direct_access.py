@@ -1,7 +1,5 @@
 """Reads and locks state files without the agent, with a size limit. Invalid files are reported as input errors."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

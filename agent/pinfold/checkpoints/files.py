@@ -1,7 +1,5 @@
 """Crash-safe file operations. Each system call is a separate method, so that a test can inject a failure or a kill."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time
@@ -104,7 +102,7 @@ def is_locked(path: Path) -> bool:
     """Return whether a process has an exclusive flock(2) on this file or directory. Raises OSError if that is unknown."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     try:
         return not try_flock(fd, fcntl.LOCK_SH)

@@ -3,8 +3,6 @@
 The agent never reads these files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

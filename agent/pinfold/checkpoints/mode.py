@@ -1,7 +1,5 @@
 """The agent's operating mode, set by `pinfold pause` and `pinfold release` and persisted across restarts."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 

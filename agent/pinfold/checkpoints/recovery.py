@@ -1,7 +1,5 @@
 """The note on a recovery from a damaged or lost checkpoint. It is a problem until an administrator deletes it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime

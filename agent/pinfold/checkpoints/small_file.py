@@ -3,19 +3,14 @@
 A load changes nothing. Each file's owner decides what an unusable file means, and whether to keep it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from pinfold.checkpoints.files import FileOps, read_first_bytes, replace_file
 from pinfold.errors import AgentError
 from pinfold.support.parsing.fields import Field
-
-T = TypeVar("T")
 
 MAX_BYTES = 64 << 20
 _DAMAGE = (AgentError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
@@ -33,12 +28,12 @@ class SmallFile:
     boot_id: str | None = None  # if set, the file is valid only in the boot that wrote it
     may_be_blank: bool = False  # a power failure leaves a file that was not synced empty, or full of zeros
 
-    def load(self, decode: Callable[[Field], T], empty: T) -> T:
+    def load[T](self, decode: Callable[[Field], T], empty: T) -> T:
         """Return the decoded object, or `empty` if the file is missing or from another boot. Raises `error`."""
         unusable = f"{self.path} cannot be used"
         try:
             data = read_first_bytes(self.files, self.path, MAX_BYTES + 1)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return empty
         except OSError as error:
             raise self.error(f"{unusable}: {error.strerror}") from error

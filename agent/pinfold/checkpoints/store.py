@@ -11,8 +11,6 @@ A save writes and fsyncs the new file, links the old one as `previous`, renames 
 A crash between any two system calls leaves either the old state or the new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -318,7 +316,7 @@ class StateStore:
         except (DamagedStateError, UnreadableStateError) as error:
             self._damaged[self.path] = now
             return str(error)
-        except (OSError, NewerStateError):
+        except OSError, NewerStateError:
             return ""
         self._valid_stamp = stamp
         return ""
@@ -457,5 +455,5 @@ def lock_holder_pid(directory: Path) -> int | None:
 def _read_pid(path: Path) -> int | None:
     try:
         return int(path.read_text(encoding="ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -15,8 +15,6 @@ occupancy reports. `connect_pod_resources` opens a connection to the PodResource
 `pinfold docs api` describes the messages and the occupancy report.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """gRPC channels to the agent's Unix sockets."""
 
-from __future__ import annotations
-
 import os
 from types import TracebackType
 from typing import Self

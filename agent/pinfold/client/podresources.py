@@ -4,8 +4,6 @@ The messages are imported on first use. Their protobuf names are the kubelet's, 
 its own copy of the kubelet's api.proto.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

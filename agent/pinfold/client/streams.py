@@ -6,17 +6,14 @@ threads answer them while the interpreter is blocked.
 A hang takes at least 3 seconds to detect.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar, cast
+from typing import cast
 
 import grpc
 
-_Event = TypeVar("_Event")
 _log = logging.getLogger("pinfold.client")
 _MAX_BEAT_SECONDS = 5
 _MISSED_BEATS = 3  # the stream is reopened after this many heartbeat intervals without an event
@@ -41,7 +38,7 @@ class SilentStreamError(grpc.RpcError):
         return str(self)
 
 
-def follow_stream(open_stream: Callable[[int], Iterable[_Event]], patience_seconds: float) -> Iterator[_Event]:
+def follow_stream[Event](open_stream: Callable[[int], Iterable[Event]], patience_seconds: float) -> Iterator[Event]:
     """Yield the events of a stream, and reopen it whenever it breaks or falls silent.
 
     open_stream: starts the call, given the heartbeat interval in seconds.
@@ -65,9 +62,9 @@ def follow_stream(open_stream: Callable[[int], Iterable[_Event]], patience_secon
         failures += 1
 
 
-def _read_with_timeout(stream: Iterable[_Event], timeout_seconds: float) -> Iterator[_Event]:
+def _read_with_timeout[Event](stream: Iterable[Event], timeout_seconds: float) -> Iterator[Event]:
     """Yield the events of one call, and cancel it at the end. Raises SilentStreamError if an event takes too long."""
-    call, events = cast("grpc.Future[_Event]", stream), iter(stream)
+    call, events = cast("grpc.Future[Event]", stream), iter(stream)
     try:
         while True:
             timer = threading.Timer(timeout_seconds, call.cancel)

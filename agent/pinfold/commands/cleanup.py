@@ -7,8 +7,6 @@ Helm 3.17 shows only the first 3,500 characters of the warnings, and later versi
 wrong `distribution`, the cleanup finishes, but cannot update the containers, and names the pods to restart.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

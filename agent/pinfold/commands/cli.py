@@ -1,7 +1,5 @@
 """The `pinfold` entry point: imports only the requested subcommand, runs it and prints its errors."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import os

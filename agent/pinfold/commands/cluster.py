@@ -4,8 +4,6 @@ For a user who cannot list the pods of all namespaces, `pods` prints a warning, 
 heartbeat.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass

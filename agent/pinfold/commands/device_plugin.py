@@ -1,7 +1,5 @@
 """The `pinfold device-plugin` command. It reads no configuration, so that it also starts if that is invalid."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`pinfold exec`: runs a command on the CPUs and memory of a container."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

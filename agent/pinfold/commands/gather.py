@@ -1,7 +1,5 @@
 """`pinfold gather`: collects a support bundle."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

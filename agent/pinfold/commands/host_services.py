@@ -1,7 +1,5 @@
 """`pinfold host-services`: systemd drop-ins that keep host services off exclusive CPUs."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence

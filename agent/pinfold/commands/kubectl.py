@@ -1,12 +1,10 @@
 """The entry point of `kubectl pinfold`, with the options and the help of its commands. cluster.py does their work."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -17,7 +15,6 @@ from pinfold.commands.common.options import add_filename_option
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.tools.kubectl.output_formats import FORMATS
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 # The flags of `kubectl options` that are forwarded to kubectl: name -> (short name, help). Flags without help are
 # hidden.
 _KUBECTL_FLAGS = {
@@ -48,7 +45,7 @@ class _GlobalFlags:
     agent_selector: str = "app.kubernetes.io/name=pinfold"
 
 
-def _add_global_options(function: _F) -> _F:
+def _add_global_options[F: Callable[..., Any]](function: F) -> F:
     def forward_flag_to_kubectl(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
         def store_flag_values(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> None:
             if values:
@@ -105,7 +102,7 @@ def _add_global_options(function: _F) -> _F:
     return function
 
 
-def _add_output_options(function: _F) -> _F:
+def _add_output_options[F: Callable[..., Any]](function: F) -> F:
     options = (
         click.option("-o", "--output", default="", metavar="FORMAT", help=f"Output format: {FORMATS}."),
         click.option("--no-headers", type=bool, default=False, metavar="", help="Do not print table headers."),
@@ -116,7 +113,7 @@ def _add_output_options(function: _F) -> _F:
     return function
 
 
-def _selector_option(resource_name: str) -> Callable[[_F], _F]:
+def _selector_option[F: Callable[..., Any]](resource_name: str) -> Callable[[F], F]:
     return click.option("-l", "--selector", default="", metavar="LABELS", help=f"Label selector for {resource_name}.")
 
 

@@ -1,7 +1,5 @@
 """`pinfold occupancy`: shows the node's occupancy report, as a scheduler receives it."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """`pinfold pause`: pauses or resumes the allocation of exclusive CPUs and memory to new pods."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`pinfold podresources`: queries the PodResources API as a monitoring agent does."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`pinfold release`: undoes all CPU pinning, and keeps the allocations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

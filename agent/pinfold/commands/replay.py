@@ -1,7 +1,5 @@
 """`pinfold replay`: replays recorded decisions."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The `pinfold scheduler-extender` command."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

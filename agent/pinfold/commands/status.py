@@ -1,7 +1,5 @@
 """`pinfold status`: shows the CPUs and memory allocated to each pod."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """`pinfold topology`: shows the CPU and memory topology that pinfold detects."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`pinfold uninstall`: removes pinfold, its pins and its changes from a host."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

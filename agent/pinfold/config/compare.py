@@ -1,7 +1,5 @@
 """Compares two configurations by meaning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Finds the configuration files, and the files beside them that look like configuration but are not read."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

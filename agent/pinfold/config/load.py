@@ -4,8 +4,6 @@ Precedence: defaults < kubeletConfig < file < drop-ins < flags. Unknown keys and
 the key, file and line. The result is immutable.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Finds files that contain pinfold's settings, but whose name or directory keeps them from being read."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

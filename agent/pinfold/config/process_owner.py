@@ -1,7 +1,5 @@
 """Tells root's processes from those of other users, who can give a process any name, command line and cgroup name."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

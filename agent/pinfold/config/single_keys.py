@@ -1,7 +1,5 @@
 """Reads single keys from configuration files that may be invalid, or belong to another version of pinfold."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads a YAML mapping from a file, with the line number of every key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,13 +1,10 @@
 """The interface between the reconcile loop and its optional features, and the containment of their errors."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TypeVar, TypeVarTuple
 
 from pinfold.checkpoints.store import StateWriteError
 from pinfold.daemon.decide.state import Snapshot
@@ -23,8 +20,6 @@ from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 
 _log = logging.getLogger("pinfold")
-_T = TypeVar("_T")
-_Args = TypeVarTuple("_Args")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,7 +180,7 @@ class Features:
             failures.append(describe_failure(name, error, effect))
         return [*dict.fromkeys(failures), *problems]
 
-    def call(self, name: str, hook: str, method: Callable[[*_Args], _T], *args: *_Args) -> _T | None:
+    def call[*Args, T](self, name: str, hook: str, method: Callable[[*Args], T], *args: *Args) -> T | None:
         """Return the result of a hook, or None if it fails. A part with a single step uses this without a `Feature`."""
         try:
             result = method(*args)

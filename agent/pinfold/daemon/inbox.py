@@ -1,7 +1,5 @@
 """The reconcile loop's inbox, which receives notifications and requests from other threads and signal handlers."""
 
-from __future__ import annotations
-
 import enum
 import queue
 import threading

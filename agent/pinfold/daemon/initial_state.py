@@ -7,8 +7,6 @@ Before admitting any pod, the first reconcile iteration adapts the state to the 
 running containers that are missing from the state.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import secrets

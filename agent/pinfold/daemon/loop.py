@@ -9,8 +9,6 @@ Only the loop's thread changes the state. Other threads send it requests and not
 start gate, also writes the cgroups of a starting container and of its pod, at any point of an iteration (INTERNALS.md, Threads).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Mapping, Sequence

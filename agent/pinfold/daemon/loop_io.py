@@ -1,7 +1,5 @@
 """What the reconcile loop reads from and writes to. `pinfold.startup.run` builds these."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Checks the node after each iteration, and builds the view of it that the servers and the reports show."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Reports the agent's own errors in the health checks, the systemd status line and the log (once per error)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sized
 from contextlib import contextmanager, suppress

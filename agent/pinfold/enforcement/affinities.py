@@ -1,7 +1,5 @@
 """Reads the CPU affinities of running processes. `pinfold.enforcement.rules.own_affinity` interprets them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Set
 from contextlib import suppress
@@ -117,7 +115,7 @@ class AffinityReader:
     def _list_pids(self, cgroup: str, file: str = "cgroup.procs") -> list[int]:
         try:
             return [int(each) for each in self._files.read(f"{self._mount}/{cgroup}/{file}").split()]
-        except (OSError, ValueError):  # removed, or threaded
+        except OSError, ValueError:  # removed, or threaded
             return []
 
     def _read_allowed_cpus(self, cgroup: str, known: dict[str, CPUSet]) -> CPUSet:
@@ -125,7 +123,7 @@ class AffinityReader:
         if cgroup not in known:
             try:
                 known[cgroup] = parse_cpuset_cached(self._files.read(f"{self._mount}/{cgroup}/cpuset.cpus.effective"))
-            except (OSError, CPUListError):
+            except OSError, CPUListError:
                 known[cgroup] = self._read_allowed_cpus(parent_cgroup(cgroup), known) if cgroup else CPUSet()
         return known[cgroup]
 

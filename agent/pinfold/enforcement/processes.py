@@ -3,8 +3,6 @@
 The agent needs only `Process`, so the other functions import psutil when they are called.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass

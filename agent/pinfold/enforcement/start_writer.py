@@ -5,8 +5,6 @@ uninstall. The loop checks the pod afterward. It also writes the pod's own cgrou
 done so in time, the gate adds the pod's exclusive CPUs there, or the shared pool if the container would have no CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What enforcement has to achieve: the inputs of the desired cgroup settings, and the settings that follow from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Reads CPU activity: idle and steal time, threads, and interrupts. No privileges are needed."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

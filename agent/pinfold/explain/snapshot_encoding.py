@@ -1,7 +1,5 @@
 """Sends an agent's snapshot to `pinfold explain`, which then does the work in its own process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pinfold.checkpoints.formats import state as state_format

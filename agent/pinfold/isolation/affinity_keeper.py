@@ -6,8 +6,6 @@ Before Linux 6.2, a thread that a program has bound to both exclusive and other 
 agent has seen them since its own start.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Suppose that a service binds itself to CPU 6, which a pin has taken. No unit fil
 would lack its CPU at the next boot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

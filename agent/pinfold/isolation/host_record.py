@@ -3,8 +3,6 @@
 It is valid only until the reboot, so it is in /run, where a full disk cannot prevent isolation.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from pathlib import Path, PurePosixPath

@@ -8,8 +8,6 @@ The socket exists since irqbalance 1.8, unless it was built without its user int
 report that another program moves IRQs back. The file `host_isolation` remains until irqbalance has lifted the ban.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from contextlib import suppress

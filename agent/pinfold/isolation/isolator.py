@@ -6,8 +6,6 @@ An IRQ counts by the CPU to which the kernel delivers it (`effective_affinity_li
 and those that were on its CPUs at the last reading are moved. All IRQs are read a second later, and in each periodic pass.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress

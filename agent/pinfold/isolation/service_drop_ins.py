@@ -8,8 +8,6 @@ systemd-system.conf(5)). Containers would inherit that affinity too, and since L
 The drop-ins therefore reset the affinity of container runtimes to all CPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 

@@ -5,8 +5,6 @@ administrator's own value, and undoing it would require a daemon-reload. A drop-
 administrator's, which would then have no effect. The price is that systemd logs an error when a reload cannot clear the cpuset.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Collection, Iterator
@@ -237,7 +235,7 @@ class HostSettings:
         """Return how often an IRQ has fired since boot; None if the kernel does not say."""
         try:
             return sum(map(int, self._files.read(f"{self.root}/sys/kernel/irq/{irq}/per_cpu_count").split(",")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def read_setting(self, key: Key) -> AffinitySetting | None:

@@ -10,8 +10,6 @@ In a pod, systemd is asked at the start, after each daemon-reload and every _MAX
 it has answered. The agent then learns a service's `AllowedCPUs=` only just after the service has started.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -202,7 +200,7 @@ def query_unit_settings(bus: SystemdBus, names: Sequence[str] | None = None) -> 
     for name in (each for each in names if not is_pod_unit(each)):
         try:
             found += list(_query_unit(bus, name))
-        except (SystemdUnreachableError, SystemdPermissionError):
+        except SystemdUnreachableError, SystemdPermissionError:
             raise
         except SystemdError:
             continue  # systemd cannot load the unit, so it cannot start it either

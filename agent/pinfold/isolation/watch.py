@@ -1,7 +1,5 @@
 """Wakes the host isolation thread when a cgroup, a cpuset or a unit file changes (inotify(7))."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -1,7 +1,5 @@
 """Tells GPUs and similar accelerators from other devices. Neither PodResources nor a ResourceSlice has a device's kind."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -6,15 +6,12 @@ Source: kubelet cm/cgroup_manager_linux.go and cm/pod_container_manager_linux.go
 cgroups.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
 from pathlib import PurePosixPath
-from typing import TypeAlias
 
 from pinfold.errors import BadInputError
 from pinfold.model.pod import QOSClass
@@ -65,7 +62,7 @@ class QOSCgroup:
         return f"QoS cgroup {self.qos.lower()}"
 
 
-CgroupKey: TypeAlias = ContainerCgroup | PodCgroup | QOSCgroup
+type CgroupKey = ContainerCgroup | PodCgroup | QOSCgroup
 
 
 class Driver(StrEnum):

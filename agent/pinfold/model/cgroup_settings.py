@@ -4,8 +4,6 @@ Source: kubelet cm/helpers_linux.go (MilliCPUToShares, MilliCPUToQuota). Shares 
 linearly, as the kubelet does for pod cgroups. Newer versions of runc use a different formula for containers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from pinfold.model.cpuset import CPUSet, NodeMask

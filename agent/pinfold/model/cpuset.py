@@ -1,12 +1,10 @@
 """Sets of CPUs and NUMA nodes as bitmasks, where bit n is CPU or node n. Text uses the list format of cpuset(7)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Self, TypeAlias
+from typing import Self
 
 from pinfold.errors import BadInputError
 
@@ -113,7 +111,7 @@ def union(sets: Iterable[CPUSet]) -> CPUSet:
     return CPUSet(mask)
 
 
-NodeMask: TypeAlias = int
+type NodeMask = int
 
 # the kernel's largest MAX_NUMNODES (CONFIG_NODES_SHIFT of 10); limits the memory that a damaged file can consume
 MAX_NODES = 1024

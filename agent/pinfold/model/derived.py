@@ -4,20 +4,14 @@ Changes are detected by object identity, so no code has to track them. This work
 and a decision copies only the values that it changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, count, filterfalse, repeat
 from operator import is_not
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _ABSENT = object()
 
 
-def without_key(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
+def without_key[K, V](entries: Mapping[K, V], key: K) -> Mapping[K, V]:
     """Return a copy of the mapping without `key`, or the original mapping if `key` is absent."""
     if key not in entries:
         return entries
@@ -26,7 +20,7 @@ def without_key(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
     return rest
 
 
-def without_keys(entries: Mapping[K, V], keys: Iterable[K]) -> Mapping[K, V]:
+def without_keys[K, V](entries: Mapping[K, V], keys: Iterable[K]) -> Mapping[K, V]:
     """Return a copy of the mapping without these keys, or the original mapping if it has none of them."""
     present = {key for key in keys if key in entries}
     if not present:
@@ -37,17 +31,17 @@ def without_keys(entries: Mapping[K, V], keys: Iterable[K]) -> Mapping[K, V]:
     return rest
 
 
-def reuse_equal_values(before: Mapping[K, V], after: Mapping[K, V]) -> Mapping[K, V]:
+def reuse_equal_values[K, V](before: Mapping[K, V], after: Mapping[K, V]) -> Mapping[K, V]:
     """Return `after` with the objects of `before` where they are equal, so that they do not count as changed."""
     return {key: before[key] if before.get(key, _ABSENT) == value else value for key, value in after.items()}
 
 
-def find_changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+def find_changed_keys[K](before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
     """Return the keys that were added, removed or changed. Values are compared by identity."""
     if before is after:
         return []
     # this runs over all pods a dozen times per event, so use itertools to keep the loop in C
-    changed = list(compress(after, map(is_not, map(before.get, after, repeat(_ABSENT)), after.values())))
+    changed = list(compress(after, map(is_not, map(before.get, after, repeat(_ABSENT)), after.values(), strict=False)))
     if len(before) + sum(key not in before for key in changed) > len(after):
         changed += filterfalse(after.__contains__, before)
     return changed
@@ -56,12 +50,14 @@ def find_changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> 
 def find_changed_slices(before: Sequence[object], after: Sequence[object]) -> tuple[slice, slice]:
     """Return the slices of `before` and `after` that remain after trimming their common prefix and suffix."""
     shorter = min(len(before), len(after))
-    head = next(compress(count(), map(is_not, before, after)), shorter)
-    tail = next(compress(range(shorter - head), map(is_not, reversed(before), reversed(after))), shorter - head)
+    head = next(compress(count(), map(is_not, before, after, strict=False)), shorter)
+    tail = next(
+        compress(range(shorter - head), map(is_not, reversed(before), reversed(after), strict=False)), shorter - head
+    )
     return slice(head, len(before) - tail), slice(head, len(after) - tail)
 
 
-class IncrementalCache(Generic[K, V]):
+class IncrementalCache[K, V]:
     """A cache of one computed value per key, recomputed only when the key's inputs change.
 
     Only the inputs and results of the last call are cached.

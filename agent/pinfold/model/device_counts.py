@@ -4,8 +4,6 @@ A plugin that shares a GPU advertises a device for each MiB of its memory. Code 
 calls `count_by_nodes` instead of iterating over them, so that its cost does not depend on their number.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, repeat

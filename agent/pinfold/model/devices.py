@@ -1,18 +1,15 @@
 """The devices that the kubelet has assigned to the node's pods, and their NUMA nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from pinfold.model.cpuset import NodeMask
 from pinfold.model.resource_claims import PodClaims
 
 # resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology. See `CountedDevices`.
-DeviceNodes: TypeAlias = Mapping[str, Sequence[NodeMask]]
+type DeviceNodes = Mapping[str, Sequence[NodeMask]]
 # pod UID -> NUMA node -> the CPUs that the pod's containers in the shared pool request beside their GPUs
-UnpinnedCPUs: TypeAlias = Mapping[str, Mapping[int, int]]
+type UnpinnedCPUs = Mapping[str, Mapping[int, int]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,5 @@
 """The record of a pod that the agent evicts for a pod of another queue (`queues.reclaim`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The isolation level of a container's CPUs (KEP-5526)."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

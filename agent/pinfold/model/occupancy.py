@@ -1,7 +1,5 @@
 """The parts of the occupancy report that the pod sources and the reconciliation supply, and the names of its annotations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

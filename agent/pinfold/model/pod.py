@@ -4,8 +4,6 @@ Resource lists are aggregated by the rules of KEP-753. A resource that is absent
 and maxima include every resource that is in any of the lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -13,7 +11,7 @@ from typing import NamedTuple
 
 from pinfold.model.quantity import Quantity, QuantityError
 
-ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepages-2Mi", ...) -> amount
+type ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepages-2Mi", ...) -> amount
 
 # The annotations by which a pod requests isolated CPUs. Both accept a "/" suffix that selects a container.
 PREFER_ISOLATED = "prefer-isolated-cpus.resource-policy.nri.io"

@@ -1,7 +1,5 @@
 """The problems of a node. The agent keeps one list, and each view shows all of it, or all that concerns the selected pods."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from typing import Self

@@ -5,8 +5,6 @@ and an amount with a binary suffix is capped at 2^63-1 ("8Ei" loses one byte). U
 overflow, extremely large amounts are rejected.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from enum import StrEnum

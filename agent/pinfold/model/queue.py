@@ -1,7 +1,5 @@
 """What a pod says about its queue and its priority. `pinfold.parts.queues.values` has the queues themselves."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

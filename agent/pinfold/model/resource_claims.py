@@ -1,7 +1,5 @@
 """The devices that pods get through dynamic resource allocation (DRA), as in the API resource.k8s.io/v1."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 `State` adds everything else that must survive a restart. `pinfold.checkpoints.formats` encodes both.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -74,7 +72,7 @@ class MemoryBlock:
     nodes: NodeMask
 
 
-Blocks = tuple[MemoryBlock, ...]
+type Blocks = tuple[MemoryBlock, ...]
 
 
 def nodes_of(blocks: Blocks) -> NodeMask:

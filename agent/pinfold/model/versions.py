@@ -1,7 +1,5 @@
 """Kubernetes versions, and the resource managers' options with the versions that have them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Writes and removes pinfold's systemd drop-ins durably. Only a file that starts with pinfold's marker comment is changed."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Iterable, Mapping

@@ -8,8 +8,6 @@ A container of a manifest pod counts as running while its cgroup has tasks, even
 validated before they are used in a path.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath

@@ -12,8 +12,6 @@ guard then kills the command and its descendants. Because the guard is a subreap
 but not other commands in the same container.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

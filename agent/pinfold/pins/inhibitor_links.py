@@ -12,8 +12,6 @@ file system that is not mounted yet. The agent then stops the service again, and
 `pinfold pin UNIT` must rewrite the drop-in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path

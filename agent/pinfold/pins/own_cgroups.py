@@ -1,12 +1,9 @@
 """Creates and removes the cgroups that no kubelet manages: those of `pinfold exec`, and the slices of `pinfold pin`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TypeVar
 
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.enforcement.cgroups.pin_slices import WorkloadSlices
@@ -23,8 +20,6 @@ from pinfold.model.state import PodRecord, State
 from pinfold.pins.exec_cgroups import ExecCgroups
 from pinfold.policies.pods.host_workloads import CONTAINER, is_host_workload
 from pinfold.topology.machine import Machine
-
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -170,7 +165,7 @@ class ContainedSlices(WorkloadSlices):
                 faults[ContainerCgroup(uid, CONTAINER)] = CgroupError(uid, "its slice cannot be checked", hint=BUG_HINT)
         return faults
 
-    def _call(self, method: Callable[[], _T]) -> _T | None:
+    def _call[T](self, method: Callable[[], T]) -> T | None:
         try:
             return method()
         except AgentError:

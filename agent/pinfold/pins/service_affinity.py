@@ -4,8 +4,6 @@ Threads or workers may divide all CPUs among themselves. A program that sets its
 The same is true of a `taskset` in a here-document, or one that depends on a computed value.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks whether `pinfold pin` can pin a systemd service, and locates the drop-in that sets the service's slice."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

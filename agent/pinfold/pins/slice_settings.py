@@ -4,8 +4,6 @@ A unit's files say which settings it has, because systemd's properties also incl
 systemd has loaded, in one spelling: `set-property` saves `IPAddressDeny=any` as two networks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network

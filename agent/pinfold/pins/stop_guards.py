@@ -9,8 +9,6 @@ inside a pin, and Podman could then not remove that pod.
 With these files, that command stops only the services, and exits with 4. The pattern `'pinfold*.service'` avoids the error.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

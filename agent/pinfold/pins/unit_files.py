@@ -4,8 +4,6 @@ The files show the units that systemd has not loaded, and reading them costs sys
 properties of `systemctl set-property` are files too.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -42,7 +40,7 @@ _MAX_BYTES = 1 << 20
 _MAX_LINKS = 8
 _HEADER_BYTES = 16  # of an ELF file; they include a NUL
 
-_Version = tuple[int, int, int]  # of a file: inode, size and ctime
+type _Version = tuple[int, int, int]  # of a file: inode, size and ctime
 
 
 @dataclass(slots=True)

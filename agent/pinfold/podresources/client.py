@@ -1,7 +1,5 @@
 """A PodResources client that queries pinfold's or a kubelet's socket, and explains empty fields in the responses."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd
@@ -10,7 +8,6 @@ import stat
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote
 
 import grpc
@@ -22,8 +19,6 @@ from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 from pinfold.support.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 RECEIVE_BYTES = 16 * 1024 * 1024  # the message size limit that kubelet clients commonly use
-
-T = TypeVar("T")
 
 
 class PodResourcesConnectError(AgentError):
@@ -60,7 +55,7 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Po
     ) as channel:
         stub = PodResourcesListerStub(channel)
 
-        def call_with_timeout(function: Callable[..., T], request: object) -> T:
+        def call_with_timeout[T](function: Callable[..., T], request: object) -> T:
             return function(request, timeout=timeout_seconds)
 
         try:
@@ -161,7 +156,7 @@ def _describe_file_ownership(path: Path) -> str:
     try:
         found = path.stat()
         owner, group = pwd.getpwuid(found.st_uid).pw_name, grp.getgrgid(found.st_gid).gr_name
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return ""
     return f" (owner {owner}, group {group}, mode {stat.S_IMODE(found.st_mode):04o})"
 

@@ -3,8 +3,6 @@
 Upstream's order is random. Here IDs are ascending, and memory entries are sorted by type, NUMA nodes and size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

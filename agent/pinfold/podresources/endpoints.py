@@ -1,7 +1,5 @@
 """The socket and the rate limit of each PodResources endpoint."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pinfold.support.servers.sockets import SocketAccess

@@ -4,13 +4,10 @@ Each configured client group has its own socket and rate limit, so that a busy g
 has one socket and one limit. Source: kubelet apis/podresources/server_v1.go, server_v1alpha1.go, grpc/ratelimit.go.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 from urllib.parse import quote
 
 import grpc
@@ -61,8 +58,8 @@ _OPTIONS = (
     ("grpc.max_connection_age_grace_ms", 10_000),
 )
 
-_Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
-_Handler: TypeAlias = Callable[[bytes, _Context], Awaitable[bytes]]
+type _Context = grpc.aio.ServicerContext[bytes, bytes]
+type _Handler = Callable[[bytes, _Context], Awaitable[bytes]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,6 @@ The kubelet is polled in the background with a timeout, so client calls never bl
 outage, the cached response is served, and a metric reports its age.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,14 +4,11 @@ A kubelet sends one entry for each device, and some plugins advertise tens of th
 their order differs in every response. The messages defined here leave the entries serialized, so that they can be hashed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-_T = TypeVar("_T")
 _Field = descriptor_pb2.FieldDescriptorProto
 
 
@@ -48,15 +45,15 @@ def _hash_unordered(entries: Iterable[bytes]) -> int:
     return sum(map(hash, entries))
 
 
-class DecodedMessages(Generic[_T]):
+class DecodedMessages[T]:
     """Decodes serialized messages, and reuses the results of the previous call for those with the same fingerprint."""
 
-    def __init__(self, fingerprint: Callable[[bytes], Hashable], decode: Callable[[bytes], _T]) -> None:
+    def __init__(self, fingerprint: Callable[[bytes], Hashable], decode: Callable[[bytes], T]) -> None:
         self._fingerprint = fingerprint
         self._decode = decode
-        self._known: dict[Hashable, _T] = {}
+        self._known: dict[Hashable, T] = {}
 
-    def decode(self, messages: Iterable[bytes]) -> list[_T]:
+    def decode(self, messages: Iterable[bytes]) -> list[T]:
         """Return the result for each message. Raises DecodeError."""
         before, keyed = self._known, [(self._fingerprint(each), each) for each in messages]
         self._known = {key: before[key] if key in before else self._decode(each) for key, each in keyed}

@@ -3,8 +3,6 @@
 `view.py` builds these values, and `encoding.py` serializes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Sources: kubelet apis/podresources/server_v1.go (which containers, in which orde
 (restartable init containers), KEP-5526 (pod level).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from enum import StrEnum

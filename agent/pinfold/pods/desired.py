@@ -1,7 +1,5 @@
 """A pod as its source lists it: what the sources hand to a reconciliation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ A virtual device, such as a bond or a RAID array, has the NUMA nodes of the devi
 Source: the kernel's ABI/testing/sysfs-bus-pci (numa_node, class) and sysfs-class-net.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

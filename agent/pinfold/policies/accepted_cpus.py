@@ -10,8 +10,6 @@ If one thread of a whole core goes offline, the pod keeps the other, and a repai
 its core comes online later, the pod is degraded until a repair.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.cpuset import CPUSet

@@ -11,8 +11,6 @@ The available amount can be less than the free amount:
 * A paused agent allocates nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from pinfold.model.cpuset import CPUSet

@@ -9,8 +9,6 @@ A new pod can be `Misaligned` if the reserved CPUs split cores: the kubelet's al
 cores despite `full-pcpus-only`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Determines which containers of a pod are eligible for exclusive CPUs and pinned memory (KEP-3570, KEP-1769, KEP-5526)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

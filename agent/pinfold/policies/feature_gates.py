@@ -14,8 +14,6 @@ pinfold does not follow these features, which are off by default in Kubernetes:
 * pinfold rejects `limits.swap` of 1.38 in the manifests that it is given. The kubelet's pods are pinned as usual.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, fields

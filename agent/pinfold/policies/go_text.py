@@ -1,7 +1,5 @@
 """Go-compatible parsing and formatting, so that values and messages match the kubelet's."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ existing allocations (`refit`). `pinfold.checkpoints.repair.apply` decides which
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, RemoveContainer; KEP-693.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The entry point is `start`. Invalid settings are rejected with the kubelet's err
 cm/container_manager_linux.go, NewContainerManager).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

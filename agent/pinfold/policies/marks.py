@@ -10,8 +10,6 @@
 | any other | waits for `pinfold checkpoint repair --apply` |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ This check runs after topology admission, so a pod that is larger than the node 
 here. Running pods are counted at their allocated resources.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

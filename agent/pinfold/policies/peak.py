@@ -4,8 +4,6 @@ A pod with an init container of 10Gi and an app container of 4Gi holds 10Gi. The
 container's block has the other 6Gi. That remainder stays allocated, because the init container runs again in a new sandbox.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Pod rejections, with the kubelet's reasons and messages (kubelet lifecycle and cm/admission)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pinfold.errors import AgentError

@@ -14,8 +14,6 @@ were set aside. Its request delays the resize anyway, so each pod would otherwis
 Source: KAI-Scheduler's design "In-Place Pod Resize Accounting and Queue Admission".
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ them, they abort the process. KEP-5554 therefore never takes these "baseline CPU
 `pinfold.policies.host_units.avoidance` serves. If no equally aligned placement has such a CPU, the container's owner is told.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ Generated code requires the grpcio and protobuf of its compiler, or later ones. 
 minimum versions in pyproject.toml too.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -14,8 +14,6 @@ So are those of unknown pods that have exactly the state's shared pool, which th
 A Burstable or BestEffort pod is never adopted: a small cpuset there is a shared pool from before a change of the configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 

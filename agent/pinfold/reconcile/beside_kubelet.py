@@ -5,8 +5,6 @@ memory. If these do not fit, the pod is marked `unplaced` and runs in the shared
 grow, the pod is marked `degraded` and keeps what it has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

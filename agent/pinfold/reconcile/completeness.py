@@ -6,8 +6,6 @@ pods appear only once the API server responds, which can take minutes. The kubel
 ready (cpu_manager.go, removeStaleState).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf

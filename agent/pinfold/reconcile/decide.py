@@ -4,8 +4,6 @@
 record the results of cgroup writes and container starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import replace

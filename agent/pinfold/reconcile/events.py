@@ -3,8 +3,6 @@
 The Events for a pod's findings are in `pinfold.daemon.publish.pod_events`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

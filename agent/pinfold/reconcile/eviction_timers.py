@@ -3,8 +3,6 @@
 `pinfold.explain.rules.eviction_decision` then decides whether that pod is evicted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

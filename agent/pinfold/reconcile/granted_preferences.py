@@ -1,7 +1,5 @@
 """Keeps the granted CPU preferences of a pod's record, and its requested ones, up to date."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -1,11 +1,8 @@
 """Contains the errors of admission handlers and placement hints. Decisions are pure, so a failed one is made again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
@@ -19,11 +16,10 @@ from pinfold.reconcile.handlers import AdmissionHandler, HandlerError
 from pinfold.reconcile.observation import HANDLER_FAILED, DecisionKind, RejectedPod
 from pinfold.reconcile.steps.reconciliation import Handlers, Reconciliation
 
-_T = TypeVar("_T")
 _HINT = "the agent retries automatically; please report this bug with the output of `pinfold gather`"
 
 
-def contain_errors(handlers: Handlers, compute: Callable[[Handlers], _T]) -> tuple[_T, Handlers]:
+def contain_errors[T](handlers: Handlers, compute: Callable[[Handlers], T]) -> tuple[T, Handlers]:
     """Return the result of a pure function, and the handlers that it has used. Each one that raised is suspended."""
     handlers = list(handlers)
     while True:
@@ -38,7 +34,7 @@ def contain_errors(handlers: Handlers, compute: Callable[[Handlers], _T]) -> tup
                 raise
 
 
-def contain_hint_errors(managers: Managers, compute: Callable[[Managers], _T]) -> tuple[_T, dict[str, Exception]]:
+def contain_hint_errors[T](managers: Managers, compute: Callable[[Managers], T]) -> tuple[T, dict[str, Exception]]:
     """Return the result of a pure function. If it succeeds only without a placement hint, also return that hint's error."""
     try:
         return compute(managers), {}

@@ -1,9 +1,7 @@
 """The hooks through which an optional feature takes part in a reconciliation, like the kubelet's admission handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
@@ -14,11 +12,8 @@ from pinfold.reconcile.observation import RejectedPod
 if TYPE_CHECKING:
     from pinfold.policies.resize.decide import ResizeResult
 
-Run = TypeVar("Run")  # always `Reconciliation` in steps/reconciliation.py, whose module imports this one
-_T = TypeVar("_T")
 
-
-class AdmissionHandler(Generic[Run]):
+class AdmissionHandler[Run]:  # always `Reconciliation` in steps/reconciliation.py, whose module imports this one
     """Pure hooks, in the order of their calls. A hook that returns None leaves the decision to the next handler.
 
     Handlers decide only on manifest pods, because a kubelet's admission is final. Each reconciliation uses its own
@@ -90,7 +85,9 @@ class HandlerError(Exception):
         self.error: Exception = error
 
 
-def ask(handlers: Iterable[AdmissionHandler[Run]], hook: Callable[[AdmissionHandler[Run]], _T | None]) -> _T | None:
+def ask[Run, T](
+    handlers: Iterable[AdmissionHandler[Run]], hook: Callable[[AdmissionHandler[Run]], T | None]
+) -> T | None:
     """Call a hook of each handler until one answers, and return that answer. Raises HandlerError."""
     for handler in handlers:
         try:
@@ -101,7 +98,7 @@ def ask(handlers: Iterable[AdmissionHandler[Run]], hook: Callable[[AdmissionHand
     return None
 
 
-def in_order_of(handler: AdmissionHandler[Run], run: Run, wanted: Iterable[DesiredPod]) -> Iterable[DesiredPod]:
+def in_order_of[Run](handler: AdmissionHandler[Run], run: Run, wanted: Iterable[DesiredPod]) -> Iterable[DesiredPod]:
     """Yield the pods in a handler's order. Raises HandlerError."""
     try:
         yield from handler.order(run, wanted)

@@ -3,8 +3,6 @@
 In such a container, a program that reads the CPU count only at startup uses the wrong count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ pin. Any other field recreates it too. A recreated pod waits until the old proce
 with the pod's sizes cancels the termination. A rejected edit is retried when it may succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from operator import methodcaller

@@ -1,7 +1,5 @@
 """The inputs and results of a reconciliation: the values that `pinfold.reconcile.decide` takes and returns."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -17,13 +15,13 @@ from pinfold.policies.memorymanager.hugepages import FreeHugepages
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError
 
-ContainerKey = tuple[str, str]  # pod UID, container name
+type ContainerKey = tuple[str, str]  # pod UID, container name
 DUPLICATE_UID = "DuplicateUID"
 INVALID_PREFERENCE = InvalidPreferenceError.reason
 WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
 HANDLER_FAILED = "HandlerFailed"  # the reason for a pod whose admission handler has raised an exception
 _NOT_ABOUT_ROOM = (INVALID_POD, INVALID_PREFERENCE, DUPLICATE_UID, WAITING, HANDLER_FAILED)
-Admission = tuple[str, float]  # a pod's UID, and when it was admitted
+type Admission = tuple[str, float]  # a pod's UID, and when it was admitted
 
 
 def describe_duplicate_uid(name: str, owner_name: str, uid: str) -> str:

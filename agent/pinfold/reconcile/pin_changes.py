@@ -9,8 +9,6 @@ an edit of that size in its manifest. It keeps its CPUs if their number stays an
 sometimes with `topologyManagerPolicy: none`, it is placed like a new pin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Previews the effect of editing a running pod's manifest, by running `decide` on a copy of the state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

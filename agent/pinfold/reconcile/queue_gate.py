@@ -1,7 +1,5 @@
 """The values of host queues that codecs and clients share: what a manifest pod asks of its queue, and the answer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The messages of the kubelet's resize Events, which include the pod's sizes as JSON (kubelet 1.36)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 

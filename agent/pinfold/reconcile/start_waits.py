@@ -3,8 +3,6 @@
 It waits for its cpuset to be written and, with `enforcement.unplaced: wait`, for its pod's allocation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pinfold.model.cgroup_settings import shares_of

@@ -1,7 +1,5 @@
 """Decides whether a node keeps the taint that holds back new pods until they can start pinned."""
 
-from __future__ import annotations
-
 from pinfold.model.problems import Problem
 
 # Cluster Autoscaler knows this prefix without a flag, which managed clusters do not offer (cluster-autoscaler/FAQ.md).

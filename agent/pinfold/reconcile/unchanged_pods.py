@@ -4,8 +4,6 @@ A pod is steady, and can be skipped, if its record matches its source and nothin
 Skipping is only an optimization: `decide` returns the same plan with and without a `ReconciliationScope`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

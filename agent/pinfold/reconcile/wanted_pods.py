@@ -1,7 +1,5 @@
 """Decides which admitted pods are still desired by their sources, and which must terminate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

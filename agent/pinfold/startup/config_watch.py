@@ -6,8 +6,6 @@ The agent checks for edits every `enforcement.periodSeconds`. It does not report
 configuration.
 """
 
-from __future__ import annotations
-
 import logging
 import stat
 from collections.abc import Callable, Mapping, Sequence

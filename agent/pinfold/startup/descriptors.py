@@ -4,8 +4,6 @@ The process first raises its soft limit to fit all connections. If the hard limi
 logs `connection limits reduced`.
 """
 
-from __future__ import annotations
-
 import logging
 import resource
 from collections.abc import Sequence

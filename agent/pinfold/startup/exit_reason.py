@@ -1,7 +1,5 @@
 """Saves why the agent exits, for `pinfold doctor`. It imports none of the agent's parts, so it can report their imports too."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The chart and the systemd service use the same state directory. A service without such a source would drop these allocations.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The agent, `doctor` and the migration commands use this module. `pinfold.daemon.observe.devices` tracks the assignments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Another process cannot reproduce every error: the cause may be a bug, or a limit or a sandbox that only the agent has.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -39,7 +37,7 @@ def read_failure(directory: Path) -> LastFailure | None:
     try:
         saved = json.loads(read_first_bytes(FileOps(), directory / LAST_FAILURE, _MAX_BYTES))
         return LastFailure(str(saved["time"]), str(saved["message"]), str(saved["hint"]), str(saved["config_digest"]))
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return None
 
 

@@ -4,8 +4,6 @@ It also detects KAI-Scheduler's placement exporter. The kubelet's own managers a
 `pinfold.config.resolve.kubelet.policy`.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Builds the targets of the occupancy reports and the writer of Events from the configuration."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Sequence

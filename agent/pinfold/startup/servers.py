@@ -3,8 +3,6 @@
 Disabled servers are not imported, which saves start-up time and memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace

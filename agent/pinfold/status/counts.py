@@ -1,7 +1,5 @@
 """Updates the counters for admission decisions and resizes. `pinfold.status.series` defines their names and labels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.model.cpuset import CPUSet

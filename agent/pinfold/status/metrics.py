@@ -9,8 +9,6 @@ Source of the kubelet's names: cm/cpumanager/policy_static.go and pkg/kubelet/me
 increments and decrements its gauges, which can drift (k/k#141261); pinfold computes them from the CPU sets.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -46,7 +44,7 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-Labels = Mapping[str, str]
+type Labels = Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)

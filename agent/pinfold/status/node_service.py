@@ -9,8 +9,6 @@ The server limits the request size, the number of calls and watchers, and the si
 Explain request is evaluated at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading
@@ -19,7 +17,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TypeVar
 from urllib.parse import quote
 
 import grpc
@@ -246,7 +243,6 @@ BOUNDS = GRPCServerLimits(
 )
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
-_M = TypeVar("_M", bound=Message)
 
 
 class NodeService:
@@ -450,7 +446,7 @@ class NodeService:
         return response
 
 
-async def _decode_request(message_type: type[_M], data: bytes, context: Context) -> _M:
+async def _decode_request[M: Message](message_type: type[M], data: bytes, context: Context) -> M:
     """Decode a request message. Aborts the call if it is malformed."""
     try:
         return message_type.FromString(data)

@@ -3,8 +3,6 @@
 The reconcile loop publishes a new view after every change. Any thread may read the newest view.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace

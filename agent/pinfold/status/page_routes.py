@@ -3,8 +3,6 @@
 The page is rendered once per change of the node's state.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Mapping

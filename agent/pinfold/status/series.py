@@ -4,8 +4,6 @@ Gauges are in `pinfold.status.metrics`, which computes them from the state at ev
 Sources of the kubelet's names and labels: pkg/kubelet/metrics/metrics.go of 1.36, and k/k#138770 for the 1.37 names.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -204,7 +202,7 @@ SERIES = (
     ),
 )
 
-LabelValues = tuple[str, ...]
+type LabelValues = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,5 @@
 """Rejects a file that is above its size limit before it is read, and an endless one at that limit."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

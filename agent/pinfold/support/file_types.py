@@ -4,8 +4,6 @@ Since Python 3.14, `Path.exists` and its relatives return False for every error,
 where it does harm to treat such a path as missing.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

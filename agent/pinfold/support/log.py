@@ -3,8 +3,6 @@
 Each line is an event name followed by key=value fields. One line is logged for each significant decision.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -187,7 +185,7 @@ class NonBlockingHandler(logging.Handler):
                 line = line[os.write(self._descriptor, line) :]
             except BlockingIOError:
                 select.select([], [self._descriptor], [])
-            except (OSError, MemoryError):
+            except OSError, MemoryError:
                 break
         return line
 

@@ -4,24 +4,21 @@ Every line is escaped here, so a name cannot send escape sequences or forge a li
 words. `pinfold.support.display.terminal_text` has the types for lines with colors, and for lines that must stay whole.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import click
 
 from pinfold.support.display.terminal_text import MIN_WIDTH, labelled, unwrapped, wrap_line
 from pinfold.support.progress import hide_progress, stop_progress
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 _DEFAULT_WIDTH = 80  # for a terminal that reports no size, such as a serial console
 
 
-def add_output_option(*extra_formats: str) -> Callable[[_F], _F]:
+def add_output_option[F: Callable[..., Any]](*extra_formats: str) -> Callable[[F], F]:
     """Return a decorator that adds the option `-o` to a command, as the parameter `output`.
 
     extra_formats: the formats that the command supports in addition to text, json and yaml.
@@ -38,7 +35,7 @@ def terminal_width(output_format: str = "text", *, err: bool = False) -> int | N
     stream = sys.stderr if err else sys.stdout
     try:
         columns = os.get_terminal_size(stream.fileno()).columns
-    except (AttributeError, OSError, ValueError):  # not a terminal, or closed
+    except AttributeError, OSError, ValueError:  # not a terminal, or closed
         return None
     wanted = os.environ.get("COLUMNS", "")
     columns = int(wanted) if wanted.isdecimal() and len(wanted) < 6 else columns

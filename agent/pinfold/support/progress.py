@@ -3,8 +3,6 @@
 A thread draws the line on standard error, with no escape sequences. `pinfold.support.output` erases it before it prints.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import stat
@@ -117,7 +115,7 @@ def _is_output_a_file() -> bool:
     """The reader of a pipe may print to the same terminal, but a file does not."""
     try:
         return stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
 
 

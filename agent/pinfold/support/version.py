@@ -1,7 +1,5 @@
 """The version of pinfold and the commit that it was built from."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 
@@ -19,7 +17,7 @@ def build_commit(package_directory: Path = Path(__file__).parents[1]) -> str:
     """
     try:
         return (package_directory / NOTE).read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return _read_commit_from_git(package_directory.parents[1]) or "unknown"
 
 
@@ -29,7 +27,7 @@ def _read_commit_from_git(root: Path) -> str:
     command = ["git", "-C", str(root), "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=10)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return result.stdout.strip() if result.returncode == 0 else ""
 

@@ -3,8 +3,6 @@
 hatch_build.py runs this file to assemble the installed manual, so the file imports only the standard library.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 DATA_FORMATS = {".json": "JSON", ".yaml": "YAML", ".proto": "Protocol Buffers", ".py": "Python"}

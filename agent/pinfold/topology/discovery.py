@@ -13,8 +13,6 @@ maximum frequency on AMD (`amd_pstate_max_freq`, or else `cpuinfo_max_freq`). A 
 core type. No types are found if the driver reports one frequency for all cores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise

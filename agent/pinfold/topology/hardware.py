@@ -7,8 +7,6 @@ ABI/stable/sysfs-devices-node).
 Packages, NUMA nodes and last-level caches do not necessarily nest in each other. Only cores nest in all of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

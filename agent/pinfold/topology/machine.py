@@ -4,8 +4,6 @@ This is the kubelet's discovered topology, which all CPU allocation works on. `p
 sysfs data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """An accountant process of one release for a simulated fleet, configured like the chart's Deployment."""
 
-from __future__ import annotations
-
 import copy
 import http.client
 import json

@@ -6,8 +6,6 @@ It sends every node's full report and prints a line. Then it sends heartbeats an
 number of accepted heartbeats and their interval.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import resource

@@ -4,12 +4,10 @@ Ten pods of a node belong to DaemonSets, and twenty to pod groups of four. One p
 vertical autoscaling. A pod has 5 KB of JSON.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 
-Object = dict[str, Any]
+type Object = dict[str, Any]
 PODS_PER_NODE = 30
 DEPARTMENTS, TEAMS = 50, 950
 _DAEMONS = 10

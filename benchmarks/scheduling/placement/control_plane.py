@@ -1,7 +1,5 @@
 """Runs etcd, kube-apiserver, the stock kube-scheduler, and the chart's scheduler with the extender, all on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Simulated nodes. Each runs the agent's reconciliation and publishes its report; a simulated kubelet starts and ends pods."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

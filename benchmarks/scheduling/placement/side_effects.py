@@ -1,7 +1,5 @@
 """What a scheduler's placement costs others: resizes, and pods behind a backlog."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Sequence

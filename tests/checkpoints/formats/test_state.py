@@ -1,7 +1,5 @@
 """Tests for the pinfold_state file: exact round trips, and detection of each kind of damage."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests of applying a repair plan: pods with pending steps are marked, and initial allocations follow replacements."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

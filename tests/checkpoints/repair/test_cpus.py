@@ -1,7 +1,5 @@
 """Tests of the CPU repair rules in docs/guides/state.md: duplicate, orphaned, new, offline and reserved CPUs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What repairs, waiting resizes and reboots do to a pod, by example. NUMA node 0 has the CPUs 0-7, and CPU 0 is reserved."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Tests of the memory repair rules in docs/guides/state.md: drift, added and removed nodes, and inconsistent tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """After a reboot, free CPUs and NUMA nodes replace those that are gone."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

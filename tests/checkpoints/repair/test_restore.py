@@ -1,7 +1,5 @@
 """Tests of grants across a restart: allocations are kept, and pools and tables are rebuilt around them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`pinfold checkpoint`: show, verify, import, export, repair, from the command line."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """`pinfold checkpoint migrate` on a simulated node with a kubelet's process, systemd unit and files."""
 
-from __future__ import annotations
-
 import json
 import logging
 from itertools import count

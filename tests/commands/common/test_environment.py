@@ -1,7 +1,5 @@
 """An environment variable that looks like one of pinfold's, but has no effect, is named."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

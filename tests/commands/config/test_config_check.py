@@ -1,7 +1,5 @@
 """`pinfold config check` suggests options of the topology policy where they help."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`pinfold config reload`, which is also what `systemctl reload` runs."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

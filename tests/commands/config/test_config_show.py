@@ -1,7 +1,5 @@
 """`pinfold config show` and `pinfold config check`: the effective configuration and its effect on pods."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

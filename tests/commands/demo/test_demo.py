@@ -1,7 +1,5 @@
 """`pinfold demo` prints numbered steps with consistent results, and ends with what to try next."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

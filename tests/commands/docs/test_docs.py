@@ -1,7 +1,5 @@
 """`pinfold docs`: listing and printing the pages of the manual. tests/tools/test_manual.py checks the references to them."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

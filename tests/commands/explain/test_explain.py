@@ -1,7 +1,5 @@
 """`pinfold explain --offline` and `--lint`: placement, rejection reasons and manifest mistakes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`pinfold explain` calls something a problem, or suggests a fix, only if a pod is not as its owner intended."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`pinfold explain POD` reports the causes of interference, based on a synthetic /proc and /sys."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

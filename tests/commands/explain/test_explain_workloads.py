@@ -1,7 +1,5 @@
 """`pinfold explain` for rendered charts, devices and edits, offline and with a running agent."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ The steps are `pin`, `unpin`, changes of the CPU and memory policies, and restar
 In the end, the administrator runs the commands that `status` advises, until every pin has what it asks for.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`pinfold pin` and `unpin` with a real agent loop and control socket, and simulated systemd and cgroup v2."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`pinfold pin` and `unpin` with reclaim, while units are masked, removed and restored. tests/systemd has the real systemd."""
 
-from __future__ import annotations
-
 import random
 import time
 from contextlib import contextmanager, suppress

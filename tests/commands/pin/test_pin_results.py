@@ -1,7 +1,5 @@
 """`pinfold pin` gives what was asked or changes nothing, says all that it did, and leaves advice that works."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

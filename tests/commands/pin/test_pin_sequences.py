@@ -1,7 +1,5 @@
 """Random sequences of `pinfold pin` with all of its options, beside a simulated systemd, cgroup tree and queues."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`pinfold pin` and `unpin` receive a real signal at each of their steps, or lose their terminal."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

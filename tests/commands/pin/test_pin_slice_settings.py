@@ -1,7 +1,5 @@
 """`pinfold pin` and the agent compare the slices of a service. `tests/systemd/test_slice_settings.py` runs the hints."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """`pinfold queues` finds the accountant of the local agent, and `--server` accepts the address of `reports.accountant.url`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

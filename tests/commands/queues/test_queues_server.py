@@ -1,7 +1,5 @@
 """The queue commands give the same output and exit status with an accountant as with files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

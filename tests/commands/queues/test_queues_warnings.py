@@ -1,7 +1,5 @@
 """`pinfold queues` names the mistakes in its files and options."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

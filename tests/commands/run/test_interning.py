@@ -1,7 +1,5 @@
 """The names of cgroups do not accumulate in the agent's table of interned strings."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import uuid

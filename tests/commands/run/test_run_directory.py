@@ -1,7 +1,5 @@
 """`pinfold run --directory`: the files that it creates, the commands that it suggests, and agent discovery."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The file layouts of Kubernetes distributions. Each has a running kubelet with the same settings, and its state file."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

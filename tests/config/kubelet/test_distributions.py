@@ -1,7 +1,5 @@
 """The kubelet and its settings are found on every distribution, and a migration imports them or reports why it cannot."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of parsing the kubelet's flags in every syntax that it accepts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

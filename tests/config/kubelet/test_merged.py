@@ -1,7 +1,5 @@
 """Tests of merging the kubelet's files and flags into pinfold's configuration through `kubeletConfig`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

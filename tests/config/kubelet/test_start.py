@@ -1,7 +1,5 @@
 """Tests of finding the kubelet's command line from its process or systemd unit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A setting without effect fails `pinfold config check`. The agent starts with it, and reports a problem."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A valid setting that probably has no effect causes a warning, and `pinfold config check` still accepts it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Allocatable amounts of the node and of its NUMA zones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How the `sources` section configures the kubelet and accountant clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """One round of doctor's hints leads to whole reserved cores, with at most one restart of the kubelet."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """The control socket over a real unix socket: requests, errors, limits, authorization and the socket file's lifecycle."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """Reloads, hotplug, pause and release, both on a healthy disk and on one whose writes fail or hang."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext

@@ -1,7 +1,5 @@
 """Kills or fails a decision at each file operation between observation and saved state (kubernetes#136604)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

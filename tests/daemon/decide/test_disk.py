@@ -1,7 +1,5 @@
 """The agent on a full or read-only disk: unsaved decisions are not acknowledged, and it recovers automatically."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The agent learns from the mount options whether hugepages count against `memory.max`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Allocation lifetime: a pod keeps its allocation from admission until it is proven gone, whatever its containers do."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

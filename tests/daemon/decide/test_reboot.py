@@ -1,7 +1,5 @@
 """Allocations after a reboot: no pod has processes yet, so they are kept until the kubelet's pod list is complete."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A pod stays rejected while others come and go: each reason is logged and counted once, and the newest is shown."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

@@ -1,7 +1,5 @@
 """When a standalone pod is reduced to its peak request. Its init container is on NUMA node 0, and its app container on node 1."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Which waiting pods get room, which pods give it up, and what `status` and `explain` say about each wait."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

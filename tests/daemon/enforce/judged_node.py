@@ -1,7 +1,5 @@
 """The steps of a node's history, and the rules that are checked in each. A test writes its steps, or draws them."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """An agent beside a fake kubelet that creates real cgroups."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Pods with pinned memory on a scripted kernel with two NUMA nodes of 8 GiB."""
 
-from __future__ import annotations
-
 from tests.harness.pinned_memory import GIB
 from tests.policies.nodes import machine, managers
 

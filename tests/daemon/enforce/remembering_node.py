@@ -3,8 +3,6 @@
 The behavior is that of kubelet 1.34, containerd 2.1 with runc 1.4, and systemd 257. `vm:kubelet` has the real programs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Threads in a scripted kernel, with the rules for affinities of its version of Linux."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

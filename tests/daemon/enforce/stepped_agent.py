@@ -3,8 +3,6 @@
 Only one thread works at a time, and the clock advances only when a wait of the gate expires. A history therefore repeats exactly.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable, Iterator

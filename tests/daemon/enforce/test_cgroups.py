@@ -1,7 +1,5 @@
 """The real loop and backend `cgroup` on a scripted kernel: exec, resizes, hotplug, and writes that fail or hang."""
 
-from __future__ import annotations
-
 import errno
 import threading
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Without `enforcement.hostIsolation`, other services leave the CPUs of pins. The real loop runs on a simulated host."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Enforcement with real cgroups and processes, whose allowed CPUs are read back from the kernel."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

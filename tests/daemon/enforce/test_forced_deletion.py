@@ -1,7 +1,5 @@
 """A pod that was deleted by force keeps running, on a scripted kernel with two NUMA nodes of 8 GiB."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

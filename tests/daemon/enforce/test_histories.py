@@ -4,8 +4,6 @@ To see the events of a history, run its test with `-s`. `PINFOLD_HISTORY_SEEDS=1
 meaning with every new event, so a history that has failed belongs in `test_written_histories.py`.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Host isolation in the running loop, and the commands that restore the host without an agent."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -3,8 +3,6 @@
 The node has 14 Guaranteed pods with shared containers, so one systemd call for each would exceed the limit.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

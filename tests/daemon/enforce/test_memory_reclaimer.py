@@ -1,7 +1,5 @@
 """Memory decreases that the kubelet refuses, on a scripted cgroup v2. `tests/node_vm/inside_page_cache.py` has a real one."""
 
-from __future__ import annotations
-
 import errno
 import json
 import re

@@ -1,7 +1,5 @@
 """Memory decreases on cgroup v1 that a fake kubelet refuses, with a real agent, real programs and the host's cgroups."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

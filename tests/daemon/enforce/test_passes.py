@@ -1,7 +1,5 @@
 """Kubelet pod cgroups on a scripted kernel: new containers are pinned immediately, and offline CPUs are never written."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath

@@ -1,7 +1,5 @@
 """The quotas of shared containers beside exclusive ones, on a fake cgroup v2 kernel, and what the agent says about them."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

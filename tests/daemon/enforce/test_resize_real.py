@@ -1,7 +1,5 @@
 """Resize with real cgroups: processes keep running while their CPUs and limits change."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The specs of sandboxed containers: at their creation and update through NRI, and through the CRI while they run."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy

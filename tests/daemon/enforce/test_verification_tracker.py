@@ -1,7 +1,5 @@
 """Verification that containers run on their allocated CPUs, for each runtime's cgroup layout, on a fake cgroup v2 kernel."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from pathlib import PurePosixPath

@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 - the tests take the imported fixture as an argument
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

@@ -1,7 +1,5 @@
 """The evictor against an API server that accepts evictions, rejects them, is slow, or is unreachable."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The file `eviction_history`."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.checkpoints.files import FileOps

@@ -1,7 +1,5 @@
 """Rate-limited eviction of unplaced pods, tested with a fake clock and with a running agent and API server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

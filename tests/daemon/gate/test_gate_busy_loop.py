@@ -1,7 +1,5 @@
 """A container whose allocation is saved starts on its CPUs, wherever the reconcile loop is at that moment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 - the tests take the imported fixture as an argument
 
-from __future__ import annotations
-
 import pytest
 
 from tests.daemon.enforce.judged_node import STATIC_MEMORY, machine, start_node  # noqa: F401

@@ -1,7 +1,5 @@
 """Containers that must not start yet: no free CPUs, a runtime that requires pinfold, an agent that is not connected."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 

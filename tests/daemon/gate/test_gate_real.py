@@ -1,7 +1,5 @@
 """The CPUs that a program sees at startup, with a real containerd with NRI, a fake kubelet and the agent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

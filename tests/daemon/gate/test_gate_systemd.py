@@ -1,7 +1,5 @@
 """The start gate and the reconcile loop write the cgroups of the same systemd units, from two threads."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 

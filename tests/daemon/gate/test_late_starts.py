@@ -1,7 +1,5 @@
 """Exclusive containers that started before their cpuset was applied are reported, and restarted at most once."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The start gate between a fake runtime and the real loop: which containers wait, for how long, and the metrics."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import threading

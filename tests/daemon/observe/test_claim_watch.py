@@ -1,7 +1,5 @@
 """CPUs beside claimed devices (DRA), with a running agent and a fake API server."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """CPU alignment with the kubelet's devices, with a running agent and a fake kubelet (/pods and PodResources)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CPU hotplug: a captured machine whose sysfs files change, and real kernel uevents that notify a running agent."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

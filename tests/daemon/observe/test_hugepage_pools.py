@@ -1,7 +1,5 @@
 """The kernel sends no event when a hugepage pool is resized. The periodic check notices it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.daemon.simulation import GIB, Simulation

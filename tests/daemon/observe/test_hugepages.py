@@ -1,7 +1,5 @@
 """The agent on a machine whose hugepages another program has taken."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

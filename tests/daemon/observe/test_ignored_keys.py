@@ -1,7 +1,5 @@
 """A running agent shows the labels and annotations of its Kubernetes pods that have no effect."""
 
-from __future__ import annotations
-
 import threading
 from urllib.request import urlopen
 

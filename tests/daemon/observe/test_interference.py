@@ -1,7 +1,5 @@
 """Interference measurements on exclusive CPUs, and how the status, the metrics and the status page show them."""
 
-from __future__ import annotations
-
 import shutil
 
 import click

@@ -1,7 +1,5 @@
 """Interference on this machine's own cgroups, with real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The kubelet applies a resize before its own pod list shows that, because its status takes the way through the API server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace

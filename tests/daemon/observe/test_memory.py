@@ -1,7 +1,5 @@
 """A kubelet's pods with pinned memory, on a scripted kernel with two NUMA nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A running agent follows the version in its Node, and so do the commands and the programs that read its reports."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The contents of an observation, and when the loop skips observing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

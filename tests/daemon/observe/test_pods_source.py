@@ -1,7 +1,5 @@
 """A full agent whose only source is the kubelet's Pods API: admission, resize, termination and kubelet outages."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A judged node whose agent has the chart's two pod sources, and publishes reports, annotations and PodResources."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

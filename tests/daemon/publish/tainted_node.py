@@ -1,7 +1,5 @@
 """An API server with one Node, whose taints are patched as the real server does it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 They agree on each pod's CPUs, memory and findings. `PINFOLD_HISTORY_SEEDS=100-400` selects other seeds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The Event writer against an API server that accepts Events, rejects them, or is unreachable."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

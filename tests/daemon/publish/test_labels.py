@@ -1,7 +1,5 @@
 """Reports follow the labels and annotations by which a pod is charged to a queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.pod import QOSClass

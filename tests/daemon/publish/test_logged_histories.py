@@ -1,7 +1,5 @@
 """Generated histories go through the real `StateManager` and the real decision log, and replay as they were decided."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The outputs of the real loop: PodResources, reports, the decision log, evictions and systemd notifications."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the Events for pods that become unplaced or degraded, or recover."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """While the kubelet pins, the agent shows its own allocations only as a preview, and lets every container start."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -3,8 +3,6 @@
 To see the events of a history, run its test with `-s`. `PINFOLD_HISTORY_SEEDS=100-400` selects other seeds.
 """
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """Occupancy report files of a running agent, consumed one by one across edits, kills and restarts."""
 
-from __future__ import annotations
-
 import html
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The delivery delay of reports, by target."""
 
-from __future__ import annotations
-
 from pinfold.daemon.publish.reporter import DeliveryStatus
 from pinfold.status.series import Counters
 

@@ -1,7 +1,5 @@
 """`reports.kubernetes.status`: heartbeats and status annotations reach the API server."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node keeps its startup taint until its agent can pin new pods, and the agent says why."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from urllib.request import urlopen
 

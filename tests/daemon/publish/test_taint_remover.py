@@ -1,7 +1,5 @@
 """The agent removes its startup taint and no other, and says why if it cannot."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager
 

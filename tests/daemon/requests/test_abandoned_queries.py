@@ -1,7 +1,5 @@
 """A real agent stops a query's searches when the client has gone, and pauses them while a container starts."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Validation of control socket requests by a running agent."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Queries never run in the reconcile loop, abandoned requests have no effect, and no error in a step ends the loop."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The commands and tables of docs/guides/cpus.md agree with what pinfold decides."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands of the guide to `pinfold explain`, and its lists of the values that programs can match on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

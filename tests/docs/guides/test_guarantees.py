@@ -1,7 +1,5 @@
 """Checks the output in docs/guides/guarantees.md, which needs a real kernel."""
 
-from __future__ import annotations
-
 from tests.docs.pages import fenced
 from tests.systemd.document import guide_path
 

@@ -1,7 +1,5 @@
 """The parts of the Kubernetes guide that the test cluster cannot check: other machines, and the trial without an agent."""
 
-from __future__ import annotations
-
 import os
 import re
 

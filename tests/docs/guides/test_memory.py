@@ -1,7 +1,5 @@
 """The commands of docs/guides/memory.md print what it shows, and its settings fit the chart's values for two sockets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Follows the monitoring guide with the tour's agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

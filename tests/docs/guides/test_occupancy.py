@@ -1,7 +1,5 @@
 """Follows the occupancy guide in an empty directory, and runs its programs."""
 
-from __future__ import annotations
-
 import ast
 import json
 import textwrap

@@ -1,7 +1,5 @@
 """The pod-level page shows the real output of its commands, and the agent makes the same allocations."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The resize guide's manifest pod and its table of states. tests/e2e runs the commands for Kubernetes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

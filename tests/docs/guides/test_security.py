@@ -1,7 +1,5 @@
 """Runs the commands of the page on security, and compares its table of permissions with the chart."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs the commands of docs/guides/state.md, and compares its tables with the code."""
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatchcase
 from pathlib import Path

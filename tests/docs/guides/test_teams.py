@@ -1,7 +1,5 @@
 """Runs the commands of docs/optional/teams.md that need no root."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Each symptom of docs/guides/troubleshooting.md is diagnosed as the page shows."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Takes the tour of docs/guides/try.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

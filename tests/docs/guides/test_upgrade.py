@@ -1,7 +1,5 @@
 """Pauses, releases and resumes a trial agent, as docs/guides/upgrade.md does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A private subtree of the real cgroup hierarchy for one test. It is removed afterwards, with its processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

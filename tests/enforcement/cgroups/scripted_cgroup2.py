@@ -3,8 +3,6 @@
 It reproduces each errno, and the silent fallback of cpuset.cpus.effective. Real cgroup v2 is tested in a virtual machine.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from functools import lru_cache

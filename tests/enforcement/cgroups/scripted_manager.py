@@ -1,7 +1,5 @@
 """A fake systemd that speaks D-Bus on a socket with scripted replies. tests/systemd and tests/node_vm use the real one."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

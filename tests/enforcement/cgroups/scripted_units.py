@@ -1,7 +1,5 @@
 """A fake systemd with units on a simulated kernel."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path, PurePosixPath

@@ -1,7 +1,5 @@
 """Tests of the enforcer with real processes in real cgroups, checked against the affinities that the kernel reports."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tests of the enforcer and the exec cgroups on the simulated v2 hierarchy: order, drift, failures and the isolation gap."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of detecting the hierarchy with the cpuset controller: v2, v1, either kind of hybrid, or none."""
 
-from __future__ import annotations
-
 from pathlib import Path, PurePosixPath
 
 import pytest

@@ -1,7 +1,5 @@
 """A write of a cpuset has the same effect under the rules of each kernel."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """The runtime is queried only for containers that no pod source lists, and only for a limited time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of finding the kubelet's cgroups on the simulated v2 hierarchy, with both drivers and both runtimes."""
 
-from __future__ import annotations
-
 from pathlib import Path, PurePosixPath
 
 import pytest

@@ -1,7 +1,5 @@
 """Real-time group scheduling: its detection, and what `doctor` and `exec` say about it."""
 
-from __future__ import annotations
-
 import gzip
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Writing a cpuset changes nothing else in a kubelet's cgroups, although systemd rewrites a cgroup with each property."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of writing settings as unit properties, with a fake systemd on a simulated kernel."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Tests of reading cgroup v1 usage counters, using plain files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """Tests of the v1 hierarchy against the real kernel: each errno becomes a typed error with a hint."""
 
-from __future__ import annotations
-
 import errno
 import tempfile
 from collections.abc import Iterator

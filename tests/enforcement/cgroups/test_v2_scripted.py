@@ -1,7 +1,5 @@
 """Tests of the v2 hierarchy against a simulated kernel (tests/enforcement/cgroups/scripted_cgroup2.py)."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path, PurePosixPath
 

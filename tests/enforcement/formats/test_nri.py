@@ -1,7 +1,5 @@
 """Tests for the NRI wire protocol, with messages recorded from real runtimes and with invalid data."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

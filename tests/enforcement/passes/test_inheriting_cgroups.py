@@ -1,7 +1,5 @@
 """On cgroup v2, shared containers follow their parents. The kernel and systemd are fakes; `vm:kubelet` has the real ones."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """A change of the shared pool bypasses systemd, which must not revert it. `vm:kubelet` has the real systemd."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Running pods lose and regain their NUMA nodes, on a scripted kernel with two nodes of 8 GiB."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 

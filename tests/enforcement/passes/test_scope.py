@@ -1,7 +1,5 @@
 """A change visits only the cgroups that it can affect, with the same result as a pass over all. The kernel is a fake."""
 
-from __future__ import annotations
-
 import errno
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A running program follows its container's CPUs. The judge is each thread's affinity in a scripted kernel."""
 
-from __future__ import annotations
-
 import errno
 import random
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 CPU 0 is reserved. The agent is down or frozen while a request starts its threads, so each test first sees the wrong CPUs.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests of the isolation gap of a change, and of drift detection."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.enforcement.rules.drift import Drift, drift, isolation_gap

@@ -1,7 +1,5 @@
 """The loop recognizes what the start gate has added to a pod's cgroup."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.enforcement.rules.drift import drift

@@ -1,7 +1,5 @@
 """Tests of the desired cgroup settings, with one case for each rule of agent/pinfold/enforcement/rules/intents.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

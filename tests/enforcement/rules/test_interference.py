@@ -1,7 +1,5 @@
 """Tests of the interference calculation: noisy counters, thresholds, and properties for any input."""
 
-from __future__ import annotations
-
 from functools import reduce
 from pathlib import PurePosixPath
 

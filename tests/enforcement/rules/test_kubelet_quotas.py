@@ -1,7 +1,5 @@
 """The quotas that pinfold may write while the kubelet resizes a pod."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

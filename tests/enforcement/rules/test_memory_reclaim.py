@@ -1,7 +1,5 @@
 """How much cache is reclaimed for a memory decrease."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of memory limits that are postponed until usage falls, and of the write order during a resize."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The OOM kills of pins over time."""
 
-from __future__ import annotations
-
 from pinfold.enforcement.rules.pin_health import OOM_PROBLEM_SECONDS, PinHealth, PinReading
 from pinfold.model.pod import Container, Pod
 

@@ -1,7 +1,5 @@
 """Generated pods get the CPU time and memory that the kubelet's rule gives them, or a reduction that the manual lists."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass, replace

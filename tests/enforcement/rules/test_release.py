@@ -1,7 +1,5 @@
 """Tests of the cgroup settings on a released node, which must be the same as without pinfold."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.enforcement.rules.intents import CgroupOptions, released

@@ -1,7 +1,5 @@
 """Which changes of a pod's cgroups belong to a resize, and which are drift."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the mapping between cgroups and systemd unit names, and between settings and unit properties."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 

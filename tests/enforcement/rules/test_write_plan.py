@@ -1,7 +1,5 @@
 """Tests of the cgroup writes and their order, checked against a strict model of the kernel's rules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ pinfold's .proto omits those calls, so their messages are encoded here by field 
 kubernetes/cri-api, pkg/apis/runtime/v1/api.proto (1.36).
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib
@@ -22,7 +20,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeAlias, Union
 
 import grpc
 import pytest
@@ -31,7 +28,7 @@ from tests.e2e import packages
 
 IMAGE = "localhost/pinfold/busybox:1"
 NODE_NETWORK = 2  # runtime.v1.NamespaceMode
-Message: TypeAlias = Mapping[int, Union[str, int, "Message", Sequence[Union[str, "Message"]]]]
+type Message = Mapping[int, str | int | Message | Sequence[str | Message]]
 PATIENCE_SECONDS = 60.0
 
 

@@ -1,7 +1,5 @@
 """A fake NRI runtime that can be slow, stop responding, split frames at any point, and disconnect."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """A fake CRI server that stores each container's spec, and lets a test act on updates as a sandboxed runtime would."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 

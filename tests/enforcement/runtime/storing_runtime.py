@@ -1,7 +1,5 @@
 """A fake container runtime that stores the updates of a cpuset."""
 
-from __future__ import annotations
-
 from pinfold.enforcement.cgroups.errors import RuntimeCallError
 from pinfold.enforcement.rules.leftovers import Cpuset, StoredSpec
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """Tests against a real containerd: listing containers, pinning them, and updating their specs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests of the NRI client against a fake runtime that is slow, stops responding, splits frames, and disconnects."""
 
-from __future__ import annotations
-
 import base64
 import json
 import queue

@@ -1,7 +1,5 @@
 """Tests for the text of `pinfold explain`."""
 
-from __future__ import annotations
-
 from pinfold.explain.display.explanation import explain
 from pinfold.model.pod import Pod
 from pinfold.status.node_view import NodeView

@@ -1,7 +1,5 @@
 """`pinfold explain POD` begins with the pod's state. The node has 7 and 8 assignable CPUs in two NUMA nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Following the hint of a rejection gets the pod admitted, on random nodes with random pods."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of `explain`: requests, free resources and owners per NUMA node, what would fit, and which pods to delete."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

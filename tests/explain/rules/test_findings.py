@@ -1,7 +1,5 @@
 """Each finding reaches the status, the page, `doctor`, `explain`, the node service and the pod's annotation."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`explain` and `status` name a memory group that has split a pod's CPUs, and no other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The advice for a pod whose own container's memory is in the way of a later container."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

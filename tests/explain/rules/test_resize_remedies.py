@@ -1,7 +1,5 @@
 """Every remedy that is named for a waiting resize ends it."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import replace

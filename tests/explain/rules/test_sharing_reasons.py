@@ -1,7 +1,5 @@
 """The reported reason for a container having no exclusive CPUs is correct: the suggested change removes it."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

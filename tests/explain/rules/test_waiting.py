@@ -1,7 +1,5 @@
 """An unplaced pod follows edits of its annotations, and its message follows the node. Only readers pay for advice."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

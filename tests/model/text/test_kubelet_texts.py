@@ -1,7 +1,5 @@
 """People get a sentence for each of the kubelet's texts."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """Text output counts CPUs where the queues' messages count cores, and leaves the user's own words alone."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.text.plurals import replace_cores_with_cpus

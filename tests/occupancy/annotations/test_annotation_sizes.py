@@ -1,7 +1,5 @@
 """A node's annotations do not grow with its devices, and stay below the API server's limit."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`fit` predicts the kubelet's choice of devices, and agrees with the agent and with `explain`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

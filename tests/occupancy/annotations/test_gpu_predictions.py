@@ -1,7 +1,5 @@
 """`explain`, `fit`, the extender and the CPU tokens agree with the agent, in generated histories of nodes with GPUs."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

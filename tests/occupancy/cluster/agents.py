@@ -1,7 +1,5 @@
 """Simulated Kubernetes nodes. The agent's real decision and reporting code produces the objects that the plugin reads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """Agent health in `kubectl pinfold nodes`. Free resources are shown only while the data is up to date."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

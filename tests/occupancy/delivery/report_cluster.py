@@ -1,7 +1,5 @@
 """A fake API server for the report writer, and reports to write to it."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """A fake API server whose pods a test resizes in the kubelet's steps, and on which an agent writes annotations."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

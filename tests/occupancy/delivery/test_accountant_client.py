@@ -1,7 +1,5 @@
 """Reports converge even if the accountant is unreachable, loses its state, or responds late or never."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Another program competes for an annotation. The writer has a real pod watch, and a clock that the test moves."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 

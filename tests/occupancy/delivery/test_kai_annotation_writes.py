@@ -1,7 +1,5 @@
 """The writes of KAI-Scheduler's two annotations, against the fake API server of `test_reports`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.occupancy.formats.report import MEMORY_GROUPS, OBSERVED

@@ -1,7 +1,5 @@
 """The content and frequency of report writes, against a small fake API server on loopback."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """How many patches a pod's start takes. The kubelet needs up to a second for each, during which it begins no resize."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """When the annotation of a pod with a shortage is written, against a fake API server and with a clock that the test moves."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, SHORTAGE_ANNOTATION

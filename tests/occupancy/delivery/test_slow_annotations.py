@@ -1,7 +1,5 @@
 """Updates of pods are slow, as with an admission webhook. The writer has a clock that the fake API server moves."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of the report spool: durability, order, size limit, and acknowledgement by removal."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds occupancy reports of a small node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

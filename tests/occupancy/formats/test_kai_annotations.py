@@ -1,7 +1,5 @@
 """What KAI-Scheduler's `numa` plugin derives from the topology object and the pod annotations is true."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

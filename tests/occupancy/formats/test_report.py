@@ -1,7 +1,5 @@
 """Tests for the occupancy report, the NodeResourceTopology object and the placement annotation."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the occupancy report: amounts per pod and zone, during resizes, and their totals."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """What the occupancy report says about a pod that has less than it was granted."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 It publishes a list for each number of free CPUs on its standard input, and stops at the end of that input.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

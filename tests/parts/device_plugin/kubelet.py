@@ -1,7 +1,5 @@
 """A fake of the kubelet's device manager, with the behavior that makes a handover difficult."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time
@@ -108,7 +106,7 @@ class DeviceManager(rpc.RegistrationServicer):
         try:
             with self._lock:
                 return bool(self.healthy()) and len(self.plugin.Allocate(request, timeout=30).container_responses) == 1
-        except (grpc.RpcError, ValueError):
+        except grpc.RpcError, ValueError:
             return False
 
     @contextmanager

@@ -1,7 +1,5 @@
 """Real plugin processes and the agent's side of the plugin, in the directory of a fake kubelet."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 `PINFOLD_PLUGIN_SEEDS=[1,2]` selects other sequences.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import queue

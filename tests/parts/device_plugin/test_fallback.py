@@ -1,7 +1,5 @@
 """A list that may be outdated makes the kubelet reject no pod."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.daemon.inbox import Inbox

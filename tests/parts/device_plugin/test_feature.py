@@ -1,7 +1,5 @@
 """A running agent finds the kubelet's devices by default, and advertises its CPUs to a fake kubelet."""
 
-from __future__ import annotations
-
 import copy
 import json
 import signal

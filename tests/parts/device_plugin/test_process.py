@@ -1,7 +1,5 @@
 """The kubelet keeps its tokens while agents and plugin processes come and go. tests/e2e has the real kubelet."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

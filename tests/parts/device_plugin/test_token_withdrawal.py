@@ -1,7 +1,5 @@
 """The plugin stops only while the Node shows no tokens, long before the kubelet restores them, and after bound pods."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.token_resource import CPU_TOKENS

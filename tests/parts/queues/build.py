@@ -1,13 +1,10 @@
 """One-line queue builders: `queue("a", gpu=(2, -1))` has a GPU quota of 2 and no limit. Omitted bounds are unlimited."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias
 
 from pinfold.parts.queues.values import ZERO, Queue, QueueShare, ResourceQuantities
 
-Amount: TypeAlias = float | tuple[float, float] | tuple[float, float, float]  # quota, or (quota, limit[, weight])
+type Amount = float | tuple[float, float] | tuple[float, float, float]  # quota, or (quota, limit[, weight])
 
 
 def queue(

@@ -1,15 +1,13 @@
 """Builders for small clusters and manifests, and runners for the `pinfold queues` commands."""
 
-from __future__ import annotations
-
 import json
-from typing import Any, TypeAlias
+from typing import Any
 
 from click.testing import CliRunner, Result
 
 from pinfold.commands.declarations.queues import command
 
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 QUEUE = "kai.scheduler/queue"
 
 

@@ -1,7 +1,5 @@
 """Builds the pods of the queue tests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.model.pod import Pod

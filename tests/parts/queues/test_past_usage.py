@@ -1,7 +1,5 @@
 """Past usage from a QueueUsage document, and its weight `--k-value`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

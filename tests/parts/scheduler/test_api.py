@@ -1,7 +1,5 @@
 """The extender as a process, with a scripted API server."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

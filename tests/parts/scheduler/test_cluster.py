@@ -1,7 +1,5 @@
 """The extender's view while its watches stall, break and resume, and its reads and writes beside the scheduler's calls."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import contextmanager

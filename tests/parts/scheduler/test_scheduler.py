@@ -1,7 +1,5 @@
 """The chart's scheduler configuration and permissions, with the real kube-scheduler and API server, and simulated nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A `Simulation` with an accountant inside the agent, and workloads that stop when the test says so."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

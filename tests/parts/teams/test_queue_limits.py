@@ -1,7 +1,5 @@
 """With an accountant inside the agent, queue limits hold for manifest pods and pins, also across restarts."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

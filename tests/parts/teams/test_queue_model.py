@@ -3,8 +3,6 @@
 The model knows only what the test did. It adds up the queues itself, and repeats each reclaim with the node's admission alone.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rejections stand while a queue cannot be checked, and unchecked pods are problems until a valid queue allows them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Reclaim on a host: who is evicted, what happens until the victims have stopped, and what survives a crash."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

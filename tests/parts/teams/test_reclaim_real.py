@@ -1,7 +1,5 @@
 """Reclaim with real cgroups and processes, while the agent is killed at random moments."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

@@ -1,7 +1,5 @@
 """When the agent asks systemd about a victim's units, and how long it holds an evicted service."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

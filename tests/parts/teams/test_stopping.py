@@ -1,7 +1,5 @@
 """`WorkloadStopper` with real processes, in a simulated cgroup v2 tree and under a simulated systemd."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -49,7 +47,7 @@ def received_signals(pid):
     """Return the signals that were sent to a process of FAMILY. The kernel records them before `kill` returns."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return KILL
     if re.search(r"^(State:\s+[ZX]|Threads:\s+0$)", status, re.MULTILINE):  # it has died, perhaps during the read
         return KILL

@@ -1,7 +1,5 @@
 """Tests for the manifest fingerprint, which distinguishes a resize from other edits."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.pods.formats.fingerprints import hash_manifest

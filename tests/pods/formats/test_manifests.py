@@ -1,7 +1,5 @@
 """Tests for decoding static pod manifests and reporting their errors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

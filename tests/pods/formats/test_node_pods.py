@@ -1,7 +1,5 @@
 """Tests for decoding a kubelet's pods: their allocated resources and running containers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

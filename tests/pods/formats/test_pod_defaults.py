@@ -1,7 +1,5 @@
 """Tests for applying the API server's defaults to static pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for resolving pod names on the command line."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.pods.formats.pod_names import full_names, similar_pod

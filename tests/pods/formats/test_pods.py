@@ -1,7 +1,5 @@
 """Tests for decoding and encoding core/v1 Pods, and for the errors of invalid fields."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

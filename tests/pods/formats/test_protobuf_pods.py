@@ -1,7 +1,5 @@
 """Tests that a protobuf Pod decodes to the same value as its JSON form."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

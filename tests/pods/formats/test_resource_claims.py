@@ -1,7 +1,5 @@
 """Decoding of claims and slices, and the NUMA nodes that follow from the attributes of real drivers."""
 
-from __future__ import annotations
-
 import copy
 import random
 from contextlib import suppress

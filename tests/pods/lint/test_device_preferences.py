@@ -1,7 +1,5 @@
 """A pod whose device is on a NUMA node that cannot meet its CPU preferences gets the remedy from every command."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for reporting unknown fields in a pod manifest, with suggested fixes."""
 
-from __future__ import annotations
-
 import codecs
 from typing import Any
 

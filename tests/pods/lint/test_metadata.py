@@ -1,7 +1,5 @@
 """Warnings about the labels and annotations of pods. tests/mistakes generates mistakes in the keys."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,13 +1,11 @@
 """A fake of the kubelet's Pods API as a real gRPC server on a socket, either well-behaved or scripted."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -20,7 +18,7 @@ from pinfold.proto.quantity_pb2 import Quantity
 from tests.harness.grpc_servers import fake_grpc_server
 
 Event = v1alpha1.WatchPodsEvent
-Events: TypeAlias = "queue.SimpleQueue[Event | None]"
+type Events = queue.SimpleQueue[Event | None]
 Watch = Callable[[grpc.ServicerContext], Iterator[Event]]
 
 SYNCED = Event(type=v1alpha1.INITIAL_SYNC_COMPLETE)

@@ -1,7 +1,5 @@
 """The `apiserver` source against failing and misbehaving API servers."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

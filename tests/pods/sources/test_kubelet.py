@@ -1,7 +1,5 @@
 """The `kubelet` source against slow, oversized, invalid and recorded /pods responses."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

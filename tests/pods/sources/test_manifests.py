@@ -1,7 +1,5 @@
 """The manifest directory: when edits take effect, which files are reported and skipped, and when pods are kept."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

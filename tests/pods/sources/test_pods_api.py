@@ -1,7 +1,5 @@
 """The `pods` source against healthy and misbehaving kubelet Pods API servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

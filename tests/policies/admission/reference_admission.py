@@ -4,8 +4,6 @@
 fractional bytes are not modelled.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Random nodes, pods and admission histories for property tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """CPU and memory placements that users have questioned upstream, and the settings or requests that change them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

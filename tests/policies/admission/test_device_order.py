@@ -1,7 +1,5 @@
 """Pods without devices leave room beside the devices."""
 
-from __future__ import annotations
-
 import random
 from itertools import permutations
 

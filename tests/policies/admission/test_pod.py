@@ -1,7 +1,5 @@
 """Tests of pod admission on one node: the resulting allocations and the rejection reasons."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

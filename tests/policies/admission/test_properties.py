@@ -1,7 +1,5 @@
 """Property tests of admission over random machines, configurations and histories."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

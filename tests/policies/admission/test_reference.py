@@ -1,7 +1,5 @@
 """Admission matches the reference model at every step of random histories."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given

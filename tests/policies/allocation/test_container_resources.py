@@ -1,7 +1,5 @@
 """Tests of each container's CPUs, memory nodes, isolation level and CFS quota (KEP-5526, KEP-2625)."""
 
-from __future__ import annotations
-
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import Pod
 from pinfold.policies.allocation.container_resources import Placement, placements

@@ -1,7 +1,5 @@
 """An init container does not decide where its pod goes. The kubelet's order and brute force are the oracles."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of the message, rule and hint of a TopologyAffinityError."""
 
-from __future__ import annotations
-
 from pinfold.policies.admission.rejection_hints import with_referral
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.policies.allocation.scopes import admit

@@ -1,7 +1,5 @@
 """Tests of dividing a pod-level allocation into exclusive slices and the pod shared pool (KEP-5526)."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """`restricted` does not count reserved CPUs as room. In most tests, each NUMA node has 8 CPUs, and 2 are reserved."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The CPUs of the containers that have no allocation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

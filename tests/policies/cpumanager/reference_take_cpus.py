@@ -4,8 +4,6 @@ It follows the kubelet's code step by step (cm/cpumanager/cpu_assignment.go), ex
 size instead of machine-wide averages, copies the best combination, and skips subsets without enough whole groups.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, combinations

@@ -1,7 +1,5 @@
 """Tests of packed CPU selection, with one case per rule on machines small enough to check by eye."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import CPUSet

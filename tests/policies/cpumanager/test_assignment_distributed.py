@@ -1,7 +1,5 @@
 """Tests of distributing CPUs across NUMA nodes: the number of nodes, each node's share, and uneven remainders."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Property tests of CPU selection on even and uneven machines, including agreement with the reference implementation."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of growing an exclusive cpuset around its current CPUs, and of shrinking it towards the initial allocation."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of `node.isolatedCPUs: exclusive`: who gets isolated CPUs, and that they are never shared or mixed with others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the static CPU policy: reserved CPUs, integer requests, and where CPUs are allocated from."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import CPUSet

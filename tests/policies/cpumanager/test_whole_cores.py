@@ -1,7 +1,5 @@
 """With full-pcpus-only and cores of different sizes, admission and resize agree with a brute-force search."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import combinations, count

@@ -1,7 +1,5 @@
 """New exclusive CPUs avoid the CPUs to which host units are confined."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

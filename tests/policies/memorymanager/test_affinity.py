@@ -1,7 +1,5 @@
 """Tests of the NUMA nodes that the memory manager chooses if the merged hint names none, or too few."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

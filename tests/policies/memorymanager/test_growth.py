@@ -1,7 +1,5 @@
 """Tests of resizing memory: on the current NUMA nodes if possible, otherwise on more, and never breaking a group."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of hugepages that are in use although they are not allocated to any pod."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.pod import Pod

@@ -1,7 +1,5 @@
 """The allocated memory that a NUMA node cannot provide."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.policies.memorymanager.missing_memory import CALM_SAMPLES, find_unused, list_promises, update_shortages

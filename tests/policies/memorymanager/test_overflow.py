@@ -1,7 +1,5 @@
 """A container can use the memory that it was granted, whatever it is allocated. Both NUMA nodes have 8 GiB."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import chain, combinations
 from random import Random

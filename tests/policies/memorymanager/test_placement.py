@@ -1,7 +1,5 @@
 """Tests of memory placement after the hint merge: on the hint's nodes, on more nodes, or rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.cpuset import node_mask

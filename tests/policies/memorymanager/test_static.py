@@ -1,7 +1,5 @@
 """The memory tables: reservations, allocatable memory, charging and releasing blocks, reuse by the pod's own containers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of how a multi-node memory block is split over its NUMA nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.state import Blocks, MemoryBlock, MemoryState, MemoryTable, NUMANodeState

@@ -1,7 +1,5 @@
 """Tests of what a pod with an unfinished resize is charged, against new pods and against other resizes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

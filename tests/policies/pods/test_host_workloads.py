@@ -1,7 +1,5 @@
 """Names of the pods of `pinfold pin`, and the detection of container engines."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """QoS classes: of pods, with and without pod-level resources, and of single containers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 The cases capture the behavior of Kubernetes 1.36, including its surprises; the recorded vectors are run in tests/tools/replay.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 

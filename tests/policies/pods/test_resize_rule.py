@@ -1,7 +1,5 @@
 """Tests of how each `kubeletVersion` counts a resize that moves resources between containers (kubernetes#140047)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of resource validation, with the API server's messages and field paths."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.pod import Container, Pod, ResourceRequirements

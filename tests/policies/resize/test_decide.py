@@ -1,7 +1,5 @@
 """Tests of one resize decision: the order of the checks, the shortfall, and the resulting allocation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

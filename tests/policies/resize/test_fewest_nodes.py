@@ -1,7 +1,5 @@
 """A resized cpuset has the fewest sockets and NUMA nodes that its running CPUs allow. Brute force is the oracle."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Tests of the sizes that a manifest pod cannot take, and of feasibility on an otherwise empty node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

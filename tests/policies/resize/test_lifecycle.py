@@ -1,7 +1,5 @@
 """Tests of the resize lifecycle on a standalone node: the kubelet's results, order and messages, and restarts."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

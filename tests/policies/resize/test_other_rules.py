@@ -1,7 +1,5 @@
 """Tests of resizing a pinned pod after the policy, the scope or the feature gates have changed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Examples of resizing pinned pods: which CPUs and bytes are added or released, and the rejection messages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

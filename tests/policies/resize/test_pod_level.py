@@ -1,7 +1,5 @@
 """Tests of resizing a pod-level allocation, its exclusive slices and its pod shared pool."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Property tests of pinned resize (KEP-5554) over random machines, configurations, pods and histories."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the shortfall of a pinned pod's resize, node-wide or on the NUMA nodes that a strict policy requires."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A resize that splits a pod across NUMA nodes gets one Event. The NUMA nodes have the CPUs 1-7 and 8-15, and 7 and 8 GiB."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.devices import NodeDevices

@@ -1,7 +1,5 @@
 """Tests of a pod's desired, allocated and actual sizes: their API representation, and their maximum during a resize."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Machines, hint families and distances for the hint and merge tests, as builders and as Hypothesis strategies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from hypothesis import strategies as st

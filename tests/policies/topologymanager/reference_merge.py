@@ -3,8 +3,6 @@
 It visits every set of NUMA nodes and every combination of hints, so it is intentionally exponential.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, product
 

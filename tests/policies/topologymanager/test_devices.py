@@ -1,7 +1,5 @@
 """Tests of the hints for kubelet-allocated devices, compared with enumeration and used in admission."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the CPU and memory hint providers, by example and against enumeration."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

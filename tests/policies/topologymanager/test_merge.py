@@ -1,7 +1,5 @@
 """Tests of the hint merge, by example and against enumeration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

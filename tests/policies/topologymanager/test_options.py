@@ -1,7 +1,5 @@
 """Tests of valid topology manager configurations, and of the error messages for invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.policies.topologymanager.options import (

@@ -1,7 +1,5 @@
 """Tests of the bin-packing search for hint intersections, against exhaustive search."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

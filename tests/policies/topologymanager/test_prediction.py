@@ -1,7 +1,5 @@
 """KAI-Scheduler's predicted NUMA nodes break ties, and do nothing else."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

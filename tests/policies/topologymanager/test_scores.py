@@ -1,7 +1,5 @@
 """`numa-allocation-strategy` and `numa-score-weights`."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import combinations

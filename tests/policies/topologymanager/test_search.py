@@ -1,7 +1,5 @@
 """The table search and the packing search both match enumeration, and packing stays fast on large machines."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

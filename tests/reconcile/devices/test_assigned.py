@@ -1,7 +1,5 @@
 """Tests of pods that wait until their devices are known, and of pods whose devices are on other NUMA nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

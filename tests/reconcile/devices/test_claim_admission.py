@@ -1,7 +1,5 @@
 """Seeded pods with claimed devices, under every topology policy and scope, compared with the same pods without claims."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The list of tokens is constant, and the unassigned tokens that carry a NUMA node are the CPUs that a new pod can get there."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

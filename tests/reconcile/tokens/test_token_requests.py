@@ -1,7 +1,5 @@
 """Which pods need CPU tokens, and whether their requests cover the CPUs beside their devices."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.token_resource import CPU_TOKENS

@@ -1,7 +1,5 @@
 """`status` and `explain` show the core types of exclusive CPUs, on hybrid CPUs only."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import click

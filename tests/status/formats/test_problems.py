@@ -1,7 +1,5 @@
 """Commands select the problems of a status by their fields, whatever their messages say."""
 
-from __future__ import annotations
-
 import json
 
 from pinfold.model.problems import Problem, ProblemKind

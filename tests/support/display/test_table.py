@@ -1,7 +1,5 @@
 """Tests that table columns stay aligned for any cell content."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.support.display.table import Cell, Tone, format_age, table_lines, toned

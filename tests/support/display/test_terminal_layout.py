@@ -1,7 +1,5 @@
 """The table layout and word wrapping, at a terminal's width."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Scriptable HTTP servers on loopback that record the requests they receive."""
 
-from __future__ import annotations
-
 import json
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """The HTTP client's connections: accepted certificates (the same as in Go), server names, proxies and timeouts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

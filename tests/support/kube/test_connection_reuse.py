@@ -1,7 +1,5 @@
 """The HTTP client reuses its connection, and reconnects after an error or a certificate change."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Kubeconfig parsing: a kubelet's kubeconfig as kubeadm writes it, and invalid or unsupported ones."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lists are used page by page, so that their memory does not grow with the number of objects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.support.kube.access import ConnectionSettings

@@ -1,7 +1,5 @@
 """Tests for splitting and parsing YAML and JSON files, including invalid and malicious ones."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for typed field access, and for the field paths in its errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

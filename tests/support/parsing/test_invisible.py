@@ -1,7 +1,5 @@
 """Invisible characters are reported in keys and indentation, and are ordinary text elsewhere."""
 
-from __future__ import annotations
-
 import json
 import sys
 import unicodedata

@@ -1,7 +1,5 @@
 """Unit files and environment files are read as systemd reads them."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.support.parsing.systemd_syntax import decode_environment, decode_environment_file, split_words

@@ -1,7 +1,5 @@
 """A blocked call delays only its caller, and only until the timeout."""
 
-from __future__ import annotations
-
 import errno
 import threading
 from pathlib import Path

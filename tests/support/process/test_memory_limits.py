@@ -1,7 +1,5 @@
 """Inputs just below the limits of docs/reference/limits.md fit into the memory limits of the chart's pods."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """A pod of the chart raises its own CPU weight, in each cgroup layout of the kubelet."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

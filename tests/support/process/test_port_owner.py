@@ -1,7 +1,5 @@
 """An ordinary user listens on the kubelet's port."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of systemd notifications on a real datagram socket, by path and in the abstract namespace."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

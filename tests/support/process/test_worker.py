@@ -1,7 +1,5 @@
 """Tests of stopping and restarting worker threads, and of the backoff after failures."""
 
-from __future__ import annotations
-
 import threading
 import time
 from types import SimpleNamespace

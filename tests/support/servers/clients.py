@@ -1,7 +1,5 @@
 """PodResources clients for tests: generated stubs over a real socket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A minimal raw HTTP/2 client (RFC 9113), for behavior that gRPC libraries do not allow."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

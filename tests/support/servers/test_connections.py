@@ -1,7 +1,5 @@
 """Client connections cannot exhaust the file descriptors that the agent and the accountant need to save their state."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """The responses of the health endpoints for passing and failing checks."""
 
-from __future__ import annotations
-
 from pinfold.support.servers.health import HealthCheckResult, HealthChecks
 from pinfold.support.servers.routes import Request, Response, health_routes
 

@@ -1,7 +1,5 @@
 """Clients that disconnect during a call are not logged, because any client could otherwise flood the agent's log."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The HTTP server over real connections: responses, rejections and timeouts."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Socket files in real directories, with real processes behind them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Evicts two pins in a random graph of units, and returns what differs from the rules."""
 
-from __future__ import annotations
-
 import random
 
 from tests.systemd.evictions import host

@@ -1,7 +1,5 @@
 """The inside of the container: an agent with 8 CPUs for pins, in the shipped unit, beside a real systemd."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

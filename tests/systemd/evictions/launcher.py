@@ -1,7 +1,5 @@
 """Runs `pinfold` in a container whose cgroup v2 tree has no controllers. Their files are plain files, so nothing is pinned."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The steps of `test_evictions.py` in the container: services with many kinds of dependencies, across two boots."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The steps of `test_evicted_upgrade.py` in the container: upgrades while an earlier release's agent holds a service."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Programs that share a binary are told apart by their subcommand."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.tools.doctor.kubelet_dependents import warn_about_dependent_programs

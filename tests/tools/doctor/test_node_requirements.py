@@ -1,7 +1,5 @@
 """Tests of the `pinfold doctor` checks, on trees with one problem each."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path, PurePosixPath

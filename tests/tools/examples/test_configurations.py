@@ -1,7 +1,5 @@
 """The example configurations load, the manifests parse, and the RBAC rules match what the pod sources use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

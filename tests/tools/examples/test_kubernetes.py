@@ -1,7 +1,5 @@
 """The queue manifests agree with each other and with the code. tests/e2e applies them to an API server."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Hosts in a directory tree, with a fake systemd that knows only pinfold's unit."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from dataclasses import dataclass, field, replace

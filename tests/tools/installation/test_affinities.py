@@ -1,7 +1,5 @@
 """Installing and removing pinfold keeps the CPU affinities that threads had chosen. `tests/node_vm` has the real kernel."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

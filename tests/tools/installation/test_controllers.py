@@ -1,7 +1,5 @@
 """Which controllers a removal disables in stopped slices. tests/node_vm compares a real host before and after."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 
 import pytest

@@ -1,7 +1,5 @@
 """What the Debian package does after it is unpacked. tests/systemd and tests/node_vm run it with the real dpkg and systemd."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import ANY
 

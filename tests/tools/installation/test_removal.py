@@ -1,7 +1,5 @@
 """Which files `pinfold uninstall` deletes. tests/systemd and tests/node_vm check the processes and their cgroups."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Migration back to the kubelet: QoS and pod cgroups are reset to all CPUs, while containers keep their cpusets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

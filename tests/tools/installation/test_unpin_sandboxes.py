@@ -1,7 +1,5 @@
 """`pinfold release` without an agent resets the specs of sandboxed containers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A loopback API server that lists objects, and a helper that runs the plugin through kubectl."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A node that pinfold leaves: a simulated kernel, and a systemd and a runtime that apply what they have stored in each update."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Nodes to roll back: known cases on the machine `two-socket-smt`, and the states of the lifetime model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 

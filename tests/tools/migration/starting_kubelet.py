@@ -4,8 +4,6 @@ It follows the source of kubelet 1.36 to 1.38, reads the files as plain JSON, an
 `tests/e2e/test_readmission.py` compares it with a real kubelet, which is older than 1.37.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from itertools import combinations

@@ -1,7 +1,5 @@
 """After pinfold has left a node, nothing of it confines or throttles a container. Until then, no resize does."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

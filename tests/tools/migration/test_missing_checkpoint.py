@@ -1,7 +1,5 @@
 """An import from only one of the kubelet's two checkpoints keeps the CPUs and the memory of every running pod."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

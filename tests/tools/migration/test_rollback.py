@@ -1,7 +1,5 @@
 """After a rollback, a model of the kubelet starts and keeps every running pod."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

@@ -1,7 +1,5 @@
 """The settings that are migrated between the kubelet and pinfold."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

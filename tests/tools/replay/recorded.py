@@ -1,7 +1,5 @@
 """Helpers that replay a file of records in-process, like `pinfold replay --check`."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Records the rounds of a node, and compares them with their replay."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 The sample does not depend on pinfold's results.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests for `admission` records: one scenario per rule, and the recorded kubelet scenarios."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

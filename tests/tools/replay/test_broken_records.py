@@ -1,7 +1,5 @@
 """Tests that a malformed record produces an error result and never aborts the replay."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

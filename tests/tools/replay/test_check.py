@@ -1,7 +1,5 @@
 """Tests that the replay comparison detects every incorrect result and accepts every correct one."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Iterator
@@ -325,7 +323,7 @@ def is_path_compared(want: Any, path: Path) -> bool:
     for step in path:
         try:
             want = want[step]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return False
     return True
 

@@ -1,7 +1,5 @@
 """Tests for replaying `checkpoint` records."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

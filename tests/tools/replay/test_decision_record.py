@@ -1,7 +1,5 @@
 """What `pinfold replay` shows and checks of a `reconciliation` record. tests/daemon/publish has generated histories."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

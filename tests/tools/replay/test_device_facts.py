@@ -1,7 +1,5 @@
 """Tests for decoding the devices in an `admission` record."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.support.parsing.fields import FieldError

@@ -1,7 +1,5 @@
 """Tests for replaying `effective_requests` records."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.pods.formats.pods import PodError

@@ -1,7 +1,5 @@
 """Tests for replaying `pod_qos` records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that replay every recorded queue decision in the full test vectors, in both profiles."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

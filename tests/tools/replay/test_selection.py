@@ -1,7 +1,5 @@
 """Tests that pinfold reproduces the kubelet's and KAI-Scheduler's decisions in fixtures/decisions."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.queue import PROFILE_NAMES

@@ -1,7 +1,5 @@
 """Tests for `startup` records: configurations that start and configurations that are rejected."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for replaying `topology_hints` records, including the full test vectors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

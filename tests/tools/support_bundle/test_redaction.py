@@ -1,7 +1,5 @@
 """Tests for redacting names in a support bundle while preserving all numbers."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

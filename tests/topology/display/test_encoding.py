@@ -1,7 +1,5 @@
 """Tests for the fields of `pinfold topology -o json`. Complete outputs are in fixtures/sysfs/*/topology.json."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

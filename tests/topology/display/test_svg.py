@@ -1,7 +1,5 @@
 """Tests for the SVG topology diagram: one square per CPU, layout and escaping."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree

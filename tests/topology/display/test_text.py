@@ -1,7 +1,5 @@
 """Tests for the text output of `pinfold topology`. Complete outputs are the golden files in fixtures/sysfs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

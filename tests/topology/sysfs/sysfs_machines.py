@@ -4,8 +4,6 @@
 `topology.json`, and the archive that `pinfold demo` reads. Review the diff like code.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Helpers for tests that edit and read generated machines."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

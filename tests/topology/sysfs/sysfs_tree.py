@@ -4,8 +4,6 @@
 masks instead of lists. To simulate corruption, edit the written tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

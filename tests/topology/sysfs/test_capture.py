@@ -1,7 +1,5 @@
 """Tests of reading machines from archives, in every supported format and with malicious content."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Tests of reading sysfs files that are missing, corrupt, oversized or unreadable."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

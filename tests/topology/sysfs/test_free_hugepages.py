@@ -1,7 +1,5 @@
 """Tests of reading the current number of free hugepages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold.config.resolve.managers import read_free_hugepages

@@ -1,7 +1,5 @@
 """Core types that only the maximum frequencies show."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

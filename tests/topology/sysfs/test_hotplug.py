@@ -1,7 +1,5 @@
 """Tests of hotplug events: bursts are coalesced, lost events are reported, and real kernel events arrive."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import threading

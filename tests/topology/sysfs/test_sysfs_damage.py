@@ -1,7 +1,5 @@
 """A corrupt tree yields a consistent topology or an error that names a file, never a crash or a lost CPU."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

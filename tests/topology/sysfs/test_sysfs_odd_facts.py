@@ -1,7 +1,5 @@
 """Tests of topology discovery on a symmetric machine with one missing, corrupt or unusual file at a time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

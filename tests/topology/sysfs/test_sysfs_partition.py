@@ -1,7 +1,5 @@
 """Tests of deriving CPU groups from the sibling sets on which all or most members agree."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

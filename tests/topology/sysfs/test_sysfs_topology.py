@@ -1,7 +1,5 @@
 """Tests of complete machines: the fixtures and their golden files, the external corpus, and alternative file formats."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An eviction as JSON, in the file `evictions` and in `pinfold status -o json`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from typing import Any

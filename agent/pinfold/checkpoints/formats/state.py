@@ -12,15 +12,13 @@ Sizes are in bytes, sets use the kernel's list format, and times are Unix second
 fields, and checkpoints/pinfold_state/ has a sample of every schema.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import fields as dataclass_fields
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.cpuset import CPUListError, CPUSet, NodeMask, format_list
@@ -52,9 +50,6 @@ from pinfold.pods.formats.stored_pods import decode_stored_pod, encode_stored_po
 from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 from pinfold.support.parsing.fields import Field, FieldError, integer, mapping, numbered, text
 from pinfold.support.parsing.json_text import JSONText, compact, encode_member, encode_object, join_object_members
-
-E = TypeVar("E", PodPhase, ResizeState, Obligation)
-T = TypeVar("T")
 
 SCHEMA = 5
 MAX_BYTES = 64 << 20  # 1,000 pods with every field set need less than 8 MiB
@@ -431,12 +426,12 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
     )
 
 
-def _decode_optional_field(parent: Field, name: str, decode: Callable[[Field], T]) -> T | None:
+def _decode_optional_field[T](parent: Field, name: str, decode: Callable[[Field], T]) -> T | None:
     """Decode an optional field, or return None if it is absent."""
     return decode(parent[name]) if name in parent else None
 
 
-def _decode_enum(enum_type: type[E], field: Field) -> E:
+def _decode_enum[E: (PodPhase, ResizeState, Obligation)](enum_type: type[E], field: Field) -> E:
     try:
         return enum_type(field.text())
     except ValueError:

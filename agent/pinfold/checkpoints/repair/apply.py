@@ -7,8 +7,6 @@ allocations and are marked degraded. When CPUs or memory are replaced, the recor
 `RepairRule` describes each rule. `pinfold.reconcile.adoption` handles containers that are not in the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

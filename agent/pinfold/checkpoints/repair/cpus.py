@@ -4,8 +4,6 @@ Every CPU must be in exactly one category: shared, allocated to one pod, reserve
 The shared pool is recomputed as all managed CPUs minus the allocated ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -4,8 +4,6 @@ On each NUMA node, free memory must equal the total minus the reservation, hugep
 Totals differ slightly after every boot. This is harmless as long as all allocations still fit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 

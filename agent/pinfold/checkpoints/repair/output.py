@@ -1,7 +1,5 @@
 """The steps of a repair as the JSON and the text of `pinfold checkpoint repair`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The data types of a repair: rules, steps and the plan."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

@@ -18,8 +18,6 @@ A pod is allocated again if a reboot removes its CPUs, NUMA nodes or hugepages, 
 the reserved CPUs split a core, even a new pod can be `Misaligned` under `full-pcpus-only`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
@@ -54,9 +52,9 @@ from pinfold.policies.resize.pinned import alone
 from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.policies.start_cpus import with_start_cpus
 
-Losses = Mapping[str, Sequence[Difference]]  # by pod UID
+type Losses = Mapping[str, Sequence[Difference]]  # by pod UID
 # pod UID -> the devices beside which to try the pod in turn. Other pods' devices are assumed to be where they were aligned.
-DeviceChoices = Mapping[str, Sequence[PodDevices | None]]
+type DeviceChoices = Mapping[str, Sequence[PodDevices | None]]
 
 
 def needs_new_allocation(grants: Grants, record: PodRecord) -> bool:

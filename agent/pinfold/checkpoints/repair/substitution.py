@@ -5,8 +5,6 @@ Each then takes the place of a removed one in all containers, which keeps the sl
 containers share with others. This needs only the allocation, so it also works for a pod without a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """`pinfold checkpoint`: shows, verifies and repairs state files, and migrates a node from or to the kubelet."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
@@ -35,7 +33,7 @@ from pinfold.errors import BadInputError
 from pinfold.support.file_types import exists, is_file
 from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
 
-Steps = Sequence[Mapping[str, Any]]
+type Steps = Sequence[Mapping[str, Any]]
 # Overriding these keys only selects which agent to contact. Overriding any other key changes the configuration.
 _LOCATION_KEYS = {"state.directory", "control.socket"}
 

@@ -1,7 +1,5 @@
 """`pinfold checkpoint export`: migrates a node from pinfold back to the kubelet's CPU and memory managers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`pinfold checkpoint import`: migrates a node from the kubelet's CPU and memory managers to pinfold."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

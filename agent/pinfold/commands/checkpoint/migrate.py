@@ -4,8 +4,6 @@ The command runs as a sidecar in the agent's pod. It retries after every failure
 cannot be restarted while the kubelet is down. It never modifies pinfold's configuration, which the Helm chart manages.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the agent that a command connects to by default: the installed one, or one started by `pinfold run --directory`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

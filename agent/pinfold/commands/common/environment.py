@@ -1,7 +1,5 @@
 """Finds environment variables that seem to be meant for pinfold, but that it does not read."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 

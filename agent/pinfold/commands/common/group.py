@@ -1,7 +1,5 @@
 """The class of all command groups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

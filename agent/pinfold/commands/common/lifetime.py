@@ -1,7 +1,5 @@
 """A process is set up for a command that soon ends. A command that runs until it is stopped undoes that."""
 
-from __future__ import annotations
-
 import gc
 
 from pinfold.support.progress import stop_progress

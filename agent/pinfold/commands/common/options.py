@@ -1,19 +1,15 @@
 """Command-line options that several commands share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from pinfold.commands.common.agent_discovery import find_control_socket, name_trial_agent, read_control_socket
 from pinfold.commands.common.environment import SOCKET_VARIABLE
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class DetectedOption(click.Option):
@@ -23,7 +19,7 @@ class DetectedOption(click.Option):
         return None if ctx.resilient_parsing else super().get_default(ctx, call)
 
 
-def add_config_options(function: _F) -> _F:
+def add_config_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options `--config FILE` and `--set KEY=VALUE` to a command, as the parameters `config` and `flags`."""
     function = click.option(
         "--set", "flags", multiple=True, metavar="KEY=VALUE", help="Override a configuration value. May be repeated."
@@ -33,7 +29,7 @@ def add_config_options(function: _F) -> _F:
     )(function)
 
 
-def add_socket_option(function: _F) -> _F:
+def add_socket_option[F: Callable[..., Any]](function: F) -> F:
     """Add the option `--socket PATH` to a command, as the parameter `socket`.
 
     The option does not check access to the socket; a permission error is reported when the command connects.
@@ -63,18 +59,18 @@ def select_agent_to_change(socket: Path, config: Path | None = None, flags: tupl
     return socket
 
 
-def add_namespace_option(function: _F) -> _F:
+def add_namespace_option[F: Callable[..., Any]](function: F) -> F:
     """Add the option `-n NAMESPACE` to a command, as the parameter `namespace`."""
     return click.option("-n", "--namespace", metavar="NAMESPACE", help="The namespace of the pods.")(function)
 
 
-def add_sysroot_option(function: _F) -> _F:
+def add_sysroot_option[F: Callable[..., Any]](function: F) -> F:
     """Add the option `--sysroot` to a command, as the parameter `root`."""
     text = "Read the machine topology from a sysfs capture (directory or archive)."
     return click.option("--sysroot", "root", type=click.Path(path_type=Path), help=text)(function)
 
 
-def add_sample_option(function: _F) -> _F:
+def add_sample_option[F: Callable[..., Any]](function: F) -> F:
     """Add the option `--sample` to a command, as the parameter `sample`."""
     text = "Use a sample machine with 32 CPUs in two NUMA nodes, as `pinfold run --sample` does."
     return click.option("--sample", is_flag=True, help=text)(function)
@@ -117,7 +113,7 @@ def parse_config_overrides(flags: tuple[str, ...]) -> dict[str, Any]:
     return values
 
 
-def add_filename_option(function: _F) -> _F:
+def add_filename_option[F: Callable[..., Any]](function: F) -> F:
     """Add the option `-f FILE` to a command, as the parameter `files`."""
     return click.option(
         "-f",

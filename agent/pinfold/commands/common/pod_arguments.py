@@ -1,7 +1,5 @@
 """Resolves the pods specified on the command line: names, and manifests in files, directories or standard input."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain

@@ -1,7 +1,5 @@
 """Restores the files that a command has changed if the command fails midway."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """`pinfold config`: checks the configuration, shows the origin of each value, and makes the agent reload it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`pinfold config reload`: makes the agent reload its configuration, and says what that changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +11,7 @@ from pinfold.model.problems import CONFIG_DIFFERS
 from pinfold.support.output import print_lines
 from pinfold.support.process.own_pod import hint_for_deployment
 
-Status = Mapping[str, Any]
+type Status = Mapping[str, Any]
 
 
 def run_reload(socket: Path) -> int:

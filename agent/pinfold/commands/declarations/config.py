@@ -1,7 +1,5 @@
 """The options and the help of `pinfold config`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

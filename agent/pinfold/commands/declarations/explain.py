@@ -1,7 +1,5 @@
 """The options and the help of `pinfold explain`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The options and the help of `pinfold pin` and `pinfold unpin`."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

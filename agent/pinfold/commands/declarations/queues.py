@@ -1,10 +1,8 @@
 """The options and the help of `pinfold queues`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -15,7 +13,6 @@ from pinfold.support.output import (
     add_output_option,
 )
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 _RULES = (
     click.argument("files", nargs=-1, metavar="[FILE...]"),
     click.option(
@@ -85,7 +82,7 @@ _RECLAIM = (
 )
 
 
-def _add_server_options(function: _F) -> _F:
+def _add_server_options[F: Callable[..., Any]](function: F) -> F:
     """Add `--server` and its credential options to a command. `parse_server_options` parses them."""
     file = click.Path(path_type=Path)
     decorated: Any = function
@@ -104,17 +101,17 @@ def _add_server_options(function: _F) -> _F:
         ),
     ):
         decorated = option(decorated)
-    found: _F = decorated
+    found: F = decorated
     return found
 
 
-def _add_common_options(*, reclaim: bool = False) -> Callable[[_F], _F]:
+def _add_common_options[F: Callable[..., Any]](*, reclaim: bool = False) -> Callable[[F], F]:
     """Add the options that all queries share.
 
     reclaim: also add the options of the reclaim rules.
     """
 
-    def decorate(function: _F) -> _F:
+    def decorate(function: F) -> F:
         function = _add_server_options(function)
         for option in reversed((*_RULES, *(_RECLAIM if reclaim else ()))):
             function = option(function)

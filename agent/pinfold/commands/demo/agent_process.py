@@ -1,7 +1,5 @@
 """The agent process that `pinfold demo` starts, restarts and sends manifests to."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys
@@ -9,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -20,7 +18,6 @@ from pinfold.model.status_keys import Status
 from pinfold.support.progress import report_progress
 
 WAIT_SECONDS = 120.0  # timeout of one step; on an idle machine the whole demo takes a few seconds
-_T = TypeVar("_T")
 
 
 class DemoError(AgentError):
@@ -57,7 +54,7 @@ class DemoAgent:
         """Return the agent's status once it meets the condition. Raises DemoError."""
         return self.wait_for(self.control.fetch_status, condition)
 
-    def wait_for(self, read: Callable[[], _T], condition: Callable[[_T], bool]) -> _T:
+    def wait_for[T](self, read: Callable[[], T], condition: Callable[[T], bool]) -> T:
         """Call `read` until its result meets the condition, and return that result.
 
         Raises DemoError on timeout, or if the agent exits.

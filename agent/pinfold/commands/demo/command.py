@@ -1,7 +1,5 @@
 """`pinfold demo`: runs the agent in a temporary directory, first on this machine and then on the sample machine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

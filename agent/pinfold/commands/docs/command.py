@@ -1,7 +1,5 @@
 """`pinfold docs`: lists and prints the pages of the installed manual."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches

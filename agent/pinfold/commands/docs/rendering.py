@@ -1,7 +1,5 @@
 """Renders a page of the manual for a terminal. Only `pinfold docs` imports this module, and with it rich."""
 
-from __future__ import annotations
-
 import re
 from typing import ClassVar
 

@@ -7,8 +7,6 @@ A Pod with the name of a running pod is an edit. If more than `cpu` and `memory`
 one were deleted. On a Kubernetes node, every edit that keeps the same containers is a resize. A paused agent defers the resize.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice

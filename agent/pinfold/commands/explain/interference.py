@@ -4,8 +4,6 @@ Every thread on the machine is sampled twice. This runs in the command's process
 It needs no capability, and lists what it could not read, such as the processes that `hidepid` hides.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,7 +44,7 @@ from pinfold.status.display.interference import render_finding
 
 _SAMPLE_SECONDS = 1.0
 
-Encoded = Mapping[str, Any]
+type Encoded = Mapping[str, Any]
 
 
 def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded:

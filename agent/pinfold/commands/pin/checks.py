@@ -4,8 +4,6 @@ A pin is not allocated hugepages, but those that a running workload has mapped m
 not checked for that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any

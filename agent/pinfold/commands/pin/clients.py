@@ -1,7 +1,5 @@
 """The clients that `pinfold pin` and `pinfold unpin` use, and their questions to the agent."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress

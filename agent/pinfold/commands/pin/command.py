@@ -1,7 +1,5 @@
 """`pinfold pin` and `pinfold unpin`: manage the pod manifest and systemd drop-in that pin a service or container."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

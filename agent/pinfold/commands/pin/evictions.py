@@ -1,7 +1,5 @@
 """What `pinfold pin` says about the eviction of a pin, and how `pinfold unpin` ends one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +14,7 @@ from pinfold.parts.teams.offline_return import EvictedServices, format_start_com
 from pinfold.parts.teams.rules.unit_graph import AGENT_UNIT, Workload, plan_stop
 from pinfold.policies.pods.host_workloads import loadable_unit, may_be_evicted, systemd_service_for_pod
 
-Status = Mapping[str, Any]
+type Status = Mapping[str, Any]
 
 
 def describe_eviction(bus: SystemdBus, pod: Pod, others: Sequence[Pod]) -> list[str]:

@@ -1,7 +1,5 @@
 """Writes and removes a pin's manifest and drop-in, so that a failed command can restore them."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
 

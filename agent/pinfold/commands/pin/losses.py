@@ -1,7 +1,5 @@
 """The lines in which `pinfold pin` names the units and threads that lose CPUs which they had chosen."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

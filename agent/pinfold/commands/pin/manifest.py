@@ -1,7 +1,5 @@
 """Finds, reads and builds the pod manifest of a pin."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

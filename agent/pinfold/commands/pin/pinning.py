@@ -4,8 +4,6 @@ After a failed write to a cgroup, or if the agent stops during the command, a pi
 and NUMA node despite the rollback. `pinfold status` shows the result.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The lines in which `pinfold pin` describes a pin: its CPUs, its memory, and whether the workload runs on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """The steps of `pinfold unpin`, which also work while no agent runs."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `pinfold queues` commands, which evaluate object files locally or query an accountant (`--server`)."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

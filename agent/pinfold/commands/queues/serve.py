@@ -1,7 +1,5 @@
 """The `pinfold queues serve` command, which runs the accountant as a separate process."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

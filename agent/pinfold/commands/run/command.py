@@ -1,7 +1,5 @@
 """`pinfold run`: runs the agent."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -7,8 +7,6 @@ These defaults are assumed: GKE's directories, the data directory of k3s, RKE2's
 for Talos is from 2022. The layouts are tested on a directory tree, except OpenShift's.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

@@ -3,8 +3,6 @@
 Sources: cmd/kubelet/app/options, and spf13/pflag for the flag syntax.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

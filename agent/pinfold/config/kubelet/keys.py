@@ -1,7 +1,5 @@
 """The top-level keys of KubeletConfiguration (kubelet.config.k8s.io/v1beta1, Kubernetes 1.37), grouped by use."""
 
-from __future__ import annotations
-
 # Settings of the resource managers. pinfold's configuration has the same keys, and takes them from `kubeletConfig`.
 MANAGER_KEYS = (
     "cpuManagerPolicy",

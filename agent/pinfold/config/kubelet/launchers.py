@@ -1,7 +1,5 @@
 """Reconstructs the kubelet's command line from the configuration files of k3s, RKE2, k0s or MicroK8s."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ instead. The file, the drop-ins and the flags are merged as the kubelet merges t
 reads the settings again when a pod source recovers, and every five minutes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

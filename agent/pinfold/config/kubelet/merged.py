@@ -3,8 +3,6 @@
 Flags override the drop-ins in --config-dir, which override the --config file.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Iterator, Mapping
@@ -40,7 +38,7 @@ _WRONG_FILE_HINTS = {  # maps a key that identifies another kind of file to the 
     "kubeletconfig": "this is a /configz response: extract the settings with `jq .kubeletconfig`",
     "kubelet-arg": "this is a k3s or RKE2 configuration, which pinfold detects automatically: remove kubeletConfig",
 }
-_Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the origin of each dotted key
+type _Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the origin of each dotted key
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +55,7 @@ def decode_configz(body: bytes) -> KubeletConfig | None:
     """Parse the kubelet's response to GET /configz. Return None if the body is invalid."""
     try:
         document = json.loads(body)["kubeletconfig"]
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except ValueError, TypeError, LookupError, RecursionError:
         return None
     return (
         _select_used_keys(document, dict.fromkeys(document, CONFIGZ), [])
@@ -247,5 +245,5 @@ def count_reserved_cpus(settings: Mapping[str, Any]) -> int | None:
             return len(CPUSet.parse(str(listed)))
         amounts = ((settings.get(key) or {}).get("cpu", "0") for key in ("kubeReserved", "systemReserved"))
         return ceil(sum(Quantity.parse(str(amount)).number for amount in amounts))
-    except (AgentError, AttributeError):
+    except AgentError, AttributeError:
         return None

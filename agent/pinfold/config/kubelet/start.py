@@ -1,7 +1,5 @@
 """Finds the kubelet's command line: from its process or, if it is not running, from its systemd unit."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

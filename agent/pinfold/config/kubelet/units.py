@@ -1,7 +1,5 @@
 """Reads the command and the environment of a kubelet's systemd unit (systemd.service(5), systemd.exec(5))."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

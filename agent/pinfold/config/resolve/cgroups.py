@@ -1,7 +1,5 @@
 """Resolves the `enforcement` section's parent cgroup, and whether cgroups are written through systemd."""
 
-from __future__ import annotations
-
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 

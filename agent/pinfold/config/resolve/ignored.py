@@ -8,8 +8,6 @@ The keys follow the kubelet: parseResourceList (cmd/kubelet/app/server.go), pars
 (pkg/kubelet/eviction/helpers.go) and pkg/kubelet/apis/config/validation/validation_reserved_memory.go.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -117,7 +115,7 @@ def _check_threshold(text: str) -> str:
     """Return why an eviction threshold is invalid, or "". Unlike the kubelet, pinfold accepts the quantity 0."""
     try:
         is_valid = 0 <= percentage(text) <= 1 if text.endswith("%") else Quantity.parse(text).number >= 0
-    except (QuantityError, ValueError):
+    except QuantityError, ValueError:
         is_valid = False
     advice = "write a quantity such as 100Mi, a percentage such as 10%, or 0 for no threshold"
     return "" if is_valid else f"invalid threshold {text[:64]!r}; {advice}"

@@ -1,7 +1,5 @@
 """The configured sockets and certificates of the local servers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations
 from operator import attrgetter

@@ -3,8 +3,6 @@
 A source's module is imported only if that source is configured, because most nodes use at most one.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping
@@ -172,7 +170,7 @@ def _is_own_address(address: str) -> bool:
         ) as probe:
             probe.connect((address, _KUBELET_PORT))  # sends nothing
             return ip_address(probe.getsockname()[0]) == ip_address(address)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

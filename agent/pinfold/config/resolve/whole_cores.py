@@ -4,8 +4,6 @@ A setting is advised only after the CPU policy has started with it. The CPUs tha
 cores, on the isolated CPUs and on the policy's options.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exis
 exec-finished takes an ExecFinished after the command has exited, and returns {}.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

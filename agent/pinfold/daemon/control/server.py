@@ -6,8 +6,6 @@ then. Each response also has the agent's "version". The caller provides the func
 `pinfold.daemon.control.client`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -24,7 +22,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from pinfold import __version__
 from pinfold.errors import AgentError, BadInputError
@@ -59,7 +57,7 @@ class Caller:
 
 
 PATIENT_CALLER = Caller()
-Handler: TypeAlias = Callable[[str, Mapping[str, Any], Caller], Mapping[str, Any]]
+type Handler = Callable[[str, Mapping[str, Any], Caller], Mapping[str, Any]]
 
 
 class ControlRequestError(BadInputError):

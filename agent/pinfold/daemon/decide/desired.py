@@ -4,8 +4,6 @@ A reload, a hotplug event, `pause` and `release` only change the desired values.
 every iteration until they are in effect. While a change is pending, the agent is not ready and makes no allocation decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol

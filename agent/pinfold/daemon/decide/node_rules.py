@@ -1,7 +1,5 @@
 """The configuration, resolved against this machine's topology. rules.py builds it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds `NodeRules` from the configuration and the machine topology, at startup, on reload and after hotplug."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -209,5 +207,5 @@ def read_boot_id(config: Config) -> str:
     try:
         path = Path(config.node.root) / "proc/sys/kernel/random/boot_id"
         return path.read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""

@@ -1,7 +1,5 @@
 """Manages the agent's current allocations, configuration and mode. A change takes effect only after it is saved to disk."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import time
@@ -93,7 +91,7 @@ class Snapshot:
         return seen.describe_node(self.rules.managers, self.rules.node, self.state)
 
 
-_OnCommit = Callable[[], tuple[Decision, ...]]
+type _OnCommit = Callable[[], tuple[Decision, ...]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,6 @@ could not restore, and keeps the saved values. `helm upgrade` therefore keeps th
 removed.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -4,8 +4,6 @@ Each size of a pod gets one attempt, because further ones would search for a gap
 its own thread, because a write that reclaims can wait for the pod's disk. It leaves nothing to undo, so no stop waits for it.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import time

@@ -1,7 +1,5 @@
 """Tracks whether each container's allocation is enforced, and logs changes of that status."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Mapping

@@ -4,8 +4,6 @@ The API server enforces PodDisruptionBudgets. A UID precondition makes it safe t
 pod with the same name never matches. Source: Kubernetes API, policy/v1 Eviction, and `pods/eviction` of core/v1.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import threading

@@ -1,7 +1,5 @@
 """The file `eviction_history`: the recent evictions of Kubernetes pods, so that a restart of the agent repeats none early."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold.checkpoints import file_names

@@ -10,8 +10,6 @@ The timers are reset when the agent restarts, and while it is paused, is not rea
 only its own evictions, so a replacement on a node that has evicted none of its predecessors waits only `afterSeconds`.
 """
 
-from __future__ import annotations
-
 import logging
 import queue
 import time

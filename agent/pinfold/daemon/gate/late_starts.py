@@ -10,8 +10,6 @@ A restart needs `enforcement.restartUnpinned` and a connection to NRI. Container
 with their stop signal and the pod's grace period.
 """
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading

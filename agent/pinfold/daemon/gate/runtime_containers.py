@@ -1,7 +1,5 @@
 """What the runtime has reported through NRI, as one value that any thread may read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self

@@ -1,7 +1,5 @@
 """What the start gate and the reconcile loop share about a container's start: its outcomes, and the gate's requests."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from enum import StrEnum

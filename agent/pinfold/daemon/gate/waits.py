@@ -14,8 +14,6 @@ The creation and the start each have that time. When it is over, a warning names
 A container that restarts for a resize counts as started unpinned if the pod's status does not show the new size in time.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The requests are those that the Node authorizer allows a kubelet: a list and a w
 get for each claim.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ half of `enforcement.nri.waitSeconds`, and at most 0.5 s. It waits less if the A
 pinned without the unknown devices, and marked as misaligned. The watch keeps trying, and the mark is corrected later.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

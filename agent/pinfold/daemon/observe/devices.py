@@ -1,11 +1,9 @@
 """Tracks the devices that the kubelet assigns to the node's pods, as one input of the allocation decisions."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from pinfold.daemon.decide.state import StateManager
 from pinfold.model.devices import NO_DEVICES, NodeDevices
@@ -28,7 +26,6 @@ if TYPE_CHECKING:
     from pinfold.podresources.upstream import UpstreamPoller
 
 _log = logging.getLogger("pinfold")
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,9 +154,9 @@ def list_awaited_resources(state: State) -> set[str]:
     return {resource for pod in waiting for each in pod.containers for resource in requested_device_resources(each)}
 
 
-def _by_uid(
-    by_name: Mapping[tuple[str, str], _T], response: PassedDevices, state: State, known: Mapping[str, _T]
-) -> dict[str, _T]:
+def _by_uid[T](
+    by_name: Mapping[tuple[str, str], T], response: PassedDevices, state: State, known: Mapping[str, T]
+) -> dict[str, T]:
     """Return what the kubelet reported for each pod, keyed by UID, or else what is already known.
 
     The response is ignored for pods that were admitted after it, because it may describe an older pod with the same name.

@@ -4,8 +4,6 @@ Samples are stored separately from the published node state. They never trigger 
 affect readiness.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from functools import cached_property

@@ -6,8 +6,6 @@ On cgroup v2, an OOM kill below a pinned pod's limit is a problem for an hour, a
 unpinned process instead, which only its own log shows.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

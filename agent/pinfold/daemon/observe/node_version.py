@@ -10,8 +10,6 @@ the scheduler extender and `kubectl pinfold` use the agent's version, and the de
 accountant reads the Node's version itself.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

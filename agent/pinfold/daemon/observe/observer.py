@@ -1,7 +1,5 @@
 """Collects the inputs of allocation decisions: pods from all sources, running containers, devices and free hugepages."""
 
-from __future__ import annotations
-
 import logging
 import time
 import uuid

@@ -6,8 +6,6 @@ starts, so the polls are frequent after that, and then become rare.
 The agent notices an upgrade of the kubelet within two minutes.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reports the OOM kills of commands that `pinfold exec` has started. No kubelet or systemd unit records them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ A stopped unit keeps its CPUs. A pin with neither a unit nor processes gives the
 admitted again when there is room. Settings that a pin has lost reach the metrics within INHERITANCE_SECONDS.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 import time

@@ -3,8 +3,6 @@
 The log is only for troubleshooting, and the daemon never reads it. A failed write is reported and has no other effect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Events are best effort. If the queue is full, the oldest are dropped, and an Event that the API server rejects is not retried.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

@@ -3,8 +3,6 @@
 The agent's own errors are in `pinfold.daemon.problems`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence, Set

@@ -1,7 +1,5 @@
 """Selects the Kubernetes Events for the findings that a pod gets or loses. Only kubelet-managed pods get Events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
@@ -19,7 +17,7 @@ _RECOVERIES = {
     FindingKind.MISALIGNED: ("DevicesNear", "the pod's devices are now on the same NUMA nodes as its CPUs"),
 }
 
-_Reported = dict[FindingKind, set[str]]  # the reasons that were reported since each finding began
+type _Reported = dict[FindingKind, set[str]]  # the reasons that were reported since each finding began
 
 
 class PodEvents:

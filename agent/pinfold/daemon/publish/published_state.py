@@ -15,8 +15,6 @@ which reveals a kubelet policy that was turned on by mistake. A migration import
 preview.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.explain.rules.sharing_reasons import SharingReason

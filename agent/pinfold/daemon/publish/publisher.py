@@ -1,7 +1,5 @@
 """Publishes the node's state to the local servers and report targets. Outputs are rebuilt only when the state changes."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

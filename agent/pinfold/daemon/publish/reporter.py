@@ -8,8 +8,6 @@ A pod's queue, group, preemptibility and GPU fraction follow its labels and anno
 API server's, because the kubelet's copy can lag. While that source is unreachable, they stay as they were.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

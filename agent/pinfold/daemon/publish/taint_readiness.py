@@ -1,7 +1,5 @@
 """Connects the remover of the startup taint to the agent's mode, readiness and NRI connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ The Node is polled, because a watch would need the permission to list all Nodes.
 a provisioner that copies its taints to a new Node can add the taint again after the agent has removed it.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

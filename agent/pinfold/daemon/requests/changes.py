@@ -1,7 +1,5 @@
 """Handlers for the control requests that change something. They run in the reconcile loop; the others are in `queries`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Handlers for the control requests that change nothing. They run in the client's thread, and read the published view."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

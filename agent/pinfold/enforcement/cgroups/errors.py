@@ -4,8 +4,6 @@ The meaning of an errno depends on the operation and the cgroup version. The tab
 (v1) and 6.1 (v2). Sources: the kernel's cgroup-v1/cpusets.rst, cgroup-v2.rst and kernel/cgroup/cpuset.c.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable
 from enum import StrEnum
@@ -137,7 +135,7 @@ class RuntimeUnavailableError(RuntimeCallError):
     """The container runtime is down, or has not answered in time."""
 
 
-_Meaning = tuple[type[CgroupError], str, str | None]
+type _Meaning = tuple[type[CgroupError], str, str | None]
 
 # (cgroup version or 0 for both, action or None for any, errno) -> (error class, message, hint or None for the class's
 # hint)

@@ -3,8 +3,6 @@
 Paths are plain strings: reading 100 containers takes about 1,000 calls, and pathlib would cost more than the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Sequence
@@ -18,8 +16,8 @@ from pinfold.support.process.bounded_calls import BoundedCalls
 
 MAX_FILE_BYTES = 1 << 20  # cgroup.procs of a cgroup with 100,000 tasks
 
-CpusetBatch = Sequence[tuple[PurePosixPath, CPUSet]]
-BatchWriter = Callable[[CpusetBatch], Sequence[bool]]  # returns for each cgroup whether it has its CPUs
+type CpusetBatch = Sequence[tuple[PurePosixPath, CPUSet]]
+type BatchWriter = Callable[[CpusetBatch], Sequence[bool]]  # returns for each cgroup whether it has its CPUs
 
 _HALF_A_PAGE = 2048
 _CPUS, _MEMS = "/cpuset.cpus", "/cpuset.mems"

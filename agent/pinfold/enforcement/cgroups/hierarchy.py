@@ -3,8 +3,6 @@
 A cgroup is identified by its path relative to the hierarchy root. `pinfold.model.cgroup_names` validates the names.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath

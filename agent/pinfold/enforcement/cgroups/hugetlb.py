@@ -6,8 +6,6 @@ limit of a Kubernetes pod.
 Sources: the kernel's cgroup-v1/hugetlb.rst, and the mount options in cgroup-v2.rst.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path, PurePosixPath

@@ -3,8 +3,6 @@
 A cgroup's name contains the pod UID and container ID. The runtime or the pod's status maps that ID to a container.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -74,7 +72,7 @@ def walk_cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPat
         level = [group for group in level if not is_kubepods_name(group.name) and not group.name.startswith("user@")]
 
 
-_Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]
+type _Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]
 
 
 class KubepodsScan:
@@ -251,7 +249,7 @@ def _list_child_names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
         return []  # the pod was removed in the meantime
 
 
-Instances = Mapping[str, ContainerCgroup]
+type Instances = Mapping[str, ContainerCgroup]
 _UNKNOWN_CONTAINER_SECONDS = (
     60.0  # a runtime such as CRI-O may create a container's cgroup some time before it lists the container
 )

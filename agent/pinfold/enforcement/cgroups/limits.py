@@ -3,8 +3,6 @@
 `pinfold.enforcement.rules.pin_limits` compares them with an allocation.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Reads and reclaims the memory of a cgroup for `pinfold.enforcement.rules.memory_reclaim`. It needs cgroup v2 and Linux 5.19."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold.enforcement.cgroups.files import CgroupFiles, parse_counters

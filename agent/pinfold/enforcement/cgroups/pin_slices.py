@@ -11,8 +11,6 @@ next start. A workload whose CPUs are gone still starts, and is `not applied` un
 `pinfold status` shows these CPUs as `offline`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ systemd then rewrites every file that it manages from the unit's properties (cgr
 that were written directly, such as the kubelet's exact CFS quota, of which systemd stores only whole percents.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -3,14 +3,11 @@
 Every file is still read in every period. Only the parsing and comparing is saved, which costs as much as the system calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from pinfold.enforcement.cgroups.files import CgroupFiles
 
-_T = TypeVar("_T")
 _PROCESS_LISTS = ("/cgroup.procs", "/cgroup.threads")
 
 
@@ -47,13 +44,13 @@ class RecordingCgroupFiles:
     def rmdir(self, path: str) -> None:
         self._files.rmdir(path)
 
-    def reuse_if_unchanged(self, inputs: object, derive: Callable[[], _T]) -> _T:
+    def reuse_if_unchanged[T](self, inputs: object, derive: Callable[[], T]) -> T:
         """Return the previous call's result if `inputs` and everything that it read are unchanged; otherwise call `derive`.
 
         derive: may depend only on `inputs` and on its reads. Of a list of processes, it may use only whether it is empty.
         """
         if self._last is not None and self._last[0] == inputs and _have_same_outcomes(self._last[1]):
-            return cast("_T", self._last[2])
+            return cast("T", self._last[2])
         self._last, self._recording = None, []
         try:
             result = derive()
@@ -65,13 +62,13 @@ class RecordingCgroupFiles:
     def _has_content(self, path: str) -> bool:
         return bool(self._files.read(path))
 
-    def _run(
+    def _run[T](
         self,
-        operation: Callable[[str], _T],
+        operation: Callable[[str], T],
         path: str,
         repeat: Callable[[str], object],
         outcome: Callable[[Any], object],
-    ) -> _T:
+    ) -> T:
         if (recording := self._recording) is None:
             return operation(path)
         try:

@@ -7,8 +7,6 @@ Sources: the kernel's scheduler/sched-rt-group.rst and cgroup-v2.rst ("CPU").
 With REMEDY, a busy real-time task can starve all others on its CPUs.
 """
 
-from __future__ import annotations
-
 import gzip
 import zlib
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the cgroup in which each running container's tasks actually run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A change of the shared pool involves no thread, so the start of a neighbor does not depend on their number.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set

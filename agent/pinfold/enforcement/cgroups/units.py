@@ -21,8 +21,6 @@ or KubeVirt's volume hotplug. Devices from CDI, or from a device plugin that lis
 NVIDIA's GPU Operator uses CDI by default since version 25.10.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -268,7 +266,7 @@ class UnitWriter:
         self._unloaded[group] = cpus
         try:
             self.write_scope(group, settings)
-        except (NoControllerError, CgroupPermissionError):
+        except NoControllerError, CgroupPermissionError:
             return False
         return group not in self._not_persisted
 

@@ -3,8 +3,6 @@
 A counter that is missing or cannot be read is None.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping

@@ -7,8 +7,6 @@ In a resize, the kubelet can report `permission denied` (without NRI) or `invali
 agent is running.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping

@@ -15,8 +15,6 @@ To detect such a kernel, pinfold may create the temporary cgroup `pinfold-probe`
 as on later kernels, but a pod's pause process may run on any CPU, as under the static kubelet.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator, Mapping

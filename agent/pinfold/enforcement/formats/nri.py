@@ -6,8 +6,6 @@ secrets, are discarded.
 Sources: containerd/nri (pkg/net/multiplex, pkg/api) and containerd/ttrpc (PROTOCOL.md).
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct
@@ -16,7 +14,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import PurePosixPath
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -43,7 +40,6 @@ _RESTART_COUNT = "io.kubernetes.container.restartCount"  # a container annotatio
 _CONTAINER_CREATED = 1  # a value of NRI's ContainerState
 _FIRST_VALIDATING = {"containerd": (2, 2), "cri-o": (1, 34)}  # the releases with NRI 0.10
 VALIDATE = "ValidateContainerAdjustment"  # an empty response approves the creation
-AnyMessage = TypeVar("AnyMessage", bound=Message)
 
 
 class NRIError(BadInputError):
@@ -527,7 +523,7 @@ def _encode_linux_resources(settings: Settings) -> nri.LinuxResources:
     return nri.LinuxResources(cpu=cpu)
 
 
-def _parse_protobuf(message: AnyMessage, data: bytes) -> AnyMessage:
+def _parse_protobuf[AnyMessage: Message](message: AnyMessage, data: bytes) -> AnyMessage:
     """Parse a protobuf message. Raises NRIError if it is invalid. The error omits the data, which may contain secrets."""
     try:
         message.ParseFromString(data)

@@ -8,8 +8,6 @@ A container has its own cpuset instead of inheriting the shared pool:
 * after `pinfold release`, and after a rollback to the kubelet's managers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import PurePosixPath

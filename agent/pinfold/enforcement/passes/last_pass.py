@@ -1,7 +1,5 @@
 """The results of the last pass over the cgroups, from which the next pass learns what it can skip."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ directly, with a drop-in for the next daemon-reload. But when the kubelet resize
 has loaded. A pod that is new or being resized is therefore loaded at once, and the others a few at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import PurePosixPath

@@ -3,8 +3,6 @@
 This module reads the pods' pages. `pinfold.policies.memorymanager.confinement` decides.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Lets the start gate follow the reconcile loop's passes over the cgroups, without a request to the loop."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Reads the cgroups of all pods or of some, and finds the tasks of their containers. Every read can raise CgroupError."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -20,7 +18,7 @@ from pinfold.model.state import PodRecord
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 
-TaskLocations = Mapping[ContainerCgroup, ContainerTaskLocation]
+type TaskLocations = Mapping[ContainerCgroup, ContainerTaskLocation]
 
 
 class Located(NamedTuple):

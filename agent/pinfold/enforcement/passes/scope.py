@@ -1,10 +1,7 @@
 """Determines which pods a pass over the cgroups must visit, so that its cost follows the change."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import PurePosixPath
-from typing import TypeVar
 
 from pinfold.enforcement.cgroups.enforcer import CgroupSnapshot
 from pinfold.enforcement.rules.task_location import ContainerTaskLocation, TaskLocation
@@ -16,9 +13,6 @@ from pinfold.policies.pods.partitions import is_partitioned
 from pinfold.policies.pods.qos import has_qos_cgroup
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.resize.state import in_progress
-
-_K = TypeVar("_K", bound=CgroupKey)
-_V = TypeVar("_V")
 
 
 def find_pods_with_new_intents(before: State, after: State) -> set[str] | None:
@@ -73,7 +67,9 @@ def find_pods_to_read(
     }
 
 
-def replace_pods(entries: Mapping[_K, _V], uids: Collection[str], new_entries: Mapping[_K, _V]) -> dict[_K, _V]:
+def replace_pods[K: CgroupKey, V](
+    entries: Mapping[K, V], uids: Collection[str], new_entries: Mapping[K, V]
+) -> dict[K, V]:
     """Return a copy in which `new_entries` replace all entries of these pods."""
     merged = dict(entries)  # a copy does not hash the keys again
     for key in [key for key in entries if not isinstance(key, QOSCgroup) and key.pod in uids]:

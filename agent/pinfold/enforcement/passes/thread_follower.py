@@ -3,8 +3,6 @@
 A periodic check applies the same rule to the threads of all containers, including shared ones.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager

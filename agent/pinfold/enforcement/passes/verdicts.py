@@ -1,7 +1,5 @@
 """Reads back what a pass has written, and judges whether each container has its allocation."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -29,7 +27,7 @@ from pinfold.model.cpuset import CPUSet
 from pinfold.policies.pods.host_workloads import is_host_workload
 
 _MANAGER_CGROUP = PurePosixPath("init.scope")
-Verdicts = Mapping[ContainerCgroup, ContainerVerdict]
+type Verdicts = Mapping[ContainerCgroup, ContainerVerdict]
 
 
 def verify_containers(

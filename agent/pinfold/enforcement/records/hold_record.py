@@ -1,7 +1,5 @@
 """Lifts the memory limits that a killed agent of release 0.10.0 has recorded in `memory_holds` (checkpoints/FORMATS.md)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 

@@ -4,8 +4,6 @@ It also lists the containers that pinfold has restarted for that reason, the ini
 containers whose threads have not followed their cpuset. The file is needed because the kernel shows only the current cpuset.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold.checkpoints import file_names

@@ -4,8 +4,6 @@ They are in the container's spec when it starts. After that, its cgroup stores t
 set by a pod's author, unlike the environment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.enforcement.rules.intents import AddedCPUs

@@ -1,11 +1,8 @@
 """Measures how long exclusive CPUs stayed shared, and detects cgroup settings that another program changed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import TypeAlias
 
 from pinfold.enforcement.rules.write_plan import Pin
 from pinfold.model.cgroup_names import CgroupKey
@@ -14,7 +11,7 @@ from pinfold.model.cpuset import CPUSet, node_ids
 
 KUBELET = "kubelet"  # the writer of a change that belongs to a resize; see `pinfold.enforcement.rules.resize_writes`
 INHERITED = "inherited"  # the written CPUs of a cgroup that follows its parent
-Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, with their time; None if the write failed
+type Timeline = Sequence[tuple[Pin, float | None]]  # writes in order, with their time; None if the write failed
 
 
 def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> float:

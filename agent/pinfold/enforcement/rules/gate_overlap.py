@@ -1,7 +1,5 @@
 """Lets a pass of the reconcile loop overlap with the start gate, which may add a pod's exclusive CPUs to the pod's cgroup."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.enforcement.rules.drift import Drift

@@ -7,8 +7,6 @@ the cpuset of a cgroup with tasks.
 A pod whose containers all have exclusive CPUs need not be visited either, because it gets a cpuset without the pool.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import PurePosixPath

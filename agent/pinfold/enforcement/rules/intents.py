@@ -20,8 +20,6 @@ is a range (`pinfold.enforcement.rules.kubelet_quotas`).
 `released` returns the settings of a node without pinning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -63,7 +61,9 @@ from pinfold.policies.pods.requests import SizingOptions, pod_limits
 from pinfold.topology.machine import CPUTopology
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
-AddedCPUs = Mapping[str, Mapping[str, CPUSet]]  # by pod UID and container; see `pinfold.enforcement.rules.added_cpus`
+type AddedCPUs = Mapping[
+    str, Mapping[str, CPUSet]
+]  # by pod UID and container; see `pinfold.enforcement.rules.added_cpus`
 
 
 @dataclass(frozen=True, slots=True)

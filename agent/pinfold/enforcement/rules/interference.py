@@ -12,13 +12,11 @@ allocation that is applied and online. A workload is `quiet` only if `others` is
 steal time, `steal` is None on x86, and 0 elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import PurePosixPath
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.enforcement.rules.verification import ContainerVerdict, EnforcementStatus, NodeVerification
@@ -46,7 +44,7 @@ _NO_CPU_TIMES = "/proc/stat cannot be read, or does not list all the exclusive C
 _NO_STEAL = "the hypervisor has never reported steal time"
 _RESET = "the kernel's counters were reset"
 
-Owner: TypeAlias = tuple[str, str]  # pod UID, and container name or WHOLE_POD
+type Owner = tuple[str, str]  # pod UID, and container name or WHOLE_POD
 
 
 class InterferenceLevel(StrEnum):

@@ -25,8 +25,6 @@ On cgroup v1 with the systemd driver, an exclusive container can have its CFS qu
 for up to one `enforcement.periodSeconds`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pinfold.model.cgroup_names import ContainerCgroup, PodCgroup

@@ -20,8 +20,6 @@ A migrated node with the cgroupfs driver and no NRI needs `enforcement.runtimeEn
 container to the NUMA nodes that the kubelet once gave it, even if they are now too small.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from fractions import Fraction

@@ -8,8 +8,6 @@ has written its limit.
 pinfold changes no setting for that. A lower `memory.high` or hard limit would stall the program if the agent were killed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Such a program fails with EINVAL at its next start if its cgroup has none of the
 taskset(1), numactl(8).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 

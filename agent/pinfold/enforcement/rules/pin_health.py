@@ -1,7 +1,5 @@
 """Tracks and describes what has gone wrong in the workloads of `pinfold pin`: OOM kills and failed units."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

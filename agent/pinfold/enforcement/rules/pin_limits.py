@@ -4,8 +4,6 @@ pinfold sets the limits of the pod's slice. The kernel also applies those of eve
 belong to the administrator and are never changed. Source: systemd.resource-control(5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -16,7 +14,7 @@ CPU_QUOTA, MEMORY_MAX, MEMORY_HIGH, MEMORY_LIMIT = "CPUQuota", "MemoryMax", "Mem
 _ENGINE_OPTIONS = {CPU_QUOTA: "--cpus", MEMORY_MAX: "--memory", MEMORY_HIGH: "memory.high"}
 _PAGE_BYTES = 64 << 10  # the kernel rounds a limit down to whole pages, which have at most this size
 
-Limits = Mapping[str, int]  # by systemd setting, in millicores or bytes; without the settings that are unlimited
+type Limits = Mapping[str, int]  # by systemd setting, in millicores or bytes; without the settings that are unlimited
 
 
 @dataclass(frozen=True, slots=True)

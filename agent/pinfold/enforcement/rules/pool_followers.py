@@ -4,8 +4,6 @@ A pod has CPUs 4-7 and a shared sidecar. When the pool changes, the sidecar gets
 and 4-7, and the exclusive container needs nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from pinfold.enforcement.rules.intents import AddedCPUs, Intents
@@ -15,7 +13,7 @@ from pinfold.model.state import State
 from pinfold.policies.grants import holds
 
 # By the pod's UID: its cgroups that have the shared pool, each with the exclusive CPUs that it has too.
-PoolFollowers = Mapping[str, Mapping[CgroupKey, CPUSet]]
+type PoolFollowers = Mapping[str, Mapping[CgroupKey, CPUSet]]
 
 
 def find_pool_followers(

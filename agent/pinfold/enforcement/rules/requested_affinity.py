@@ -8,8 +8,6 @@ A request for the whole cpuset binds nothing, so such a thread is released when 
 container, that happens after the write, because only then does the kernel show the exclusive CPUs of a binding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -6,8 +6,6 @@ change that looks like a resize is judged only after `REPORT_SECONDS`. Every cha
 the pod's known sizes. That may be an increase, which the kubelet would not write again if the agent undid it and was then killed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -17,8 +17,6 @@ Without `sandbox_cgroup_only = true` and with the systemd cgroup driver, Kata's 
 cgroup. Its specs are still updated, but its tasks are not found, so the pod is `not applied`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from fnmatch import fnmatchcase

@@ -5,20 +5,17 @@ it survives a daemon-reload, unlike a value written to a cgroup file.
 Sources: org.freedesktop.systemd1(5) for the properties and their types, systemd.unit(5) and systemd.slice(5) for names.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import PurePosixPath
-from typing import TypeAlias
 
 from pinfold.model.cgroup_names import CgroupNameError, checked_container_name, checked_uid, nested_slices
 from pinfold.model.cgroup_settings import CFS_PERIOD_US, NO_LIMIT, Settings, weight_of
 from pinfold.model.cpuset import CPUSet
 
-Property: TypeAlias = tuple[str, tuple[str, bytes | int]]  # name, (D-Bus type, value)
+type Property = tuple[str, tuple[str, bytes | int]]  # name, (D-Bus type, value)
 OLDEST_VERSION = 244  # the first systemd version with AllowedCPUs and AllowedMemoryNodes
 NO_SETS: tuple[Property, ...] = (
     ("AllowedMemoryNodes", ("ay", b"")),

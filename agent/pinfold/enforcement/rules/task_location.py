@@ -1,7 +1,5 @@
 """Describes which cgroup contains a container's tasks, and adjusts the desired settings accordingly."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto

@@ -27,8 +27,6 @@ thread lacks its CPUs.
 Source: sched_setaffinity(2); `user_cpus_ptr` in kernel/sched/syscalls.c; io_uring/io-wq.c and sqpoll.c.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Collection, Mapping

@@ -18,8 +18,6 @@ not pinned. Another program's cpuset partition can take a container's exclusive 
 container is then `not applied`, and the reason names the partition.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping

@@ -10,8 +10,6 @@ A memory limit below current usage is postponed (`hold_back`), because the kerne
 Page cache that can be reclaimed does not count as usage. The memory limits of a kubelet's pods are never written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum

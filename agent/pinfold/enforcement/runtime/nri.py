@@ -4,8 +4,6 @@ It implements only the protocol, and reconnects whenever the connection is lost.
 time and waits for the response. While it waits, no other container on the node starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

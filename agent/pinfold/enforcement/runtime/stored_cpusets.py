@@ -3,8 +3,6 @@
 `pinfold.enforcement.rules.leftovers` decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -86,7 +84,7 @@ class StoredCpusets:
                     )
                 elif unreachable and (found.pod in suspect or self._read(group, StoredSpec()).is_at_risk):
                     remaining.add_failure(found.pod, unreachable)
-            except (CgroupGoneError, NoSuchUnitError):
+            except CgroupGoneError, NoSuchUnitError:
                 continue
             except CgroupError as error:
                 if self.hierarchy.exists(group):  # CRI-O does not say that a container has exited

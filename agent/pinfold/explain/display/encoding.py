@@ -1,7 +1,5 @@
 """Builds the JSON output of `pinfold explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The offline command and the running agent both use it. `pinfold.explain.rules.dry_run` makes the decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Describes the old and new sizes of a pod's resize, for the status page and `pinfold explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from pinfold.model.pod import Pod, ResourceRequirements, is_memory

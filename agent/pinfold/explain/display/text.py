@@ -1,7 +1,5 @@
 """Renders the text of `pinfold explain`: the verdict or the pod's state, what would fit, and the details."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from pinfold.explain.display.size_changes import WHOLE_POD, describe_size_changes

@@ -3,8 +3,6 @@
 The reconcile loop never calls this module. Advice is computed when someone asks for it (waiting.py, dry_run.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial

@@ -4,13 +4,10 @@ The details are the pod's requests, the free and allocated resources of each NUM
 would fit. They are computed after the decision, so they do not slow down admission.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
-from typing import TypeVar
 
 from pinfold.explain.rules.sharing_reasons import SharingReason, find_sharing_reasons
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids
@@ -33,7 +30,7 @@ from pinfold.policies.pods.requests import SizingOptions, aggregate_container_re
 from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 
-Judge = Callable[[Grants, Pod], AdmissionResult]
+type Judge = Callable[[Grants, Pod], AdmissionResult]
 _MEMORY_STEP_BYTES = 2**20  # bytes; the granularity of suggested memory requests
 MAX_CANDIDATES = 100  # pods tried one by one; bounds the cost on a full node
 MAX_SIZE_TRIALS = 128  # trial admissions in one search for a size
@@ -99,10 +96,9 @@ class Derivation:
     shared: Mapping[str, SharingReason] = field(default_factory=dict)  # container -> why it has no exclusive CPUs
 
 
-_Verdict = TypeVar("_Verdict", AdmissionResult, Derivation)
-
-
-def contain_search_errors(verdict: _Verdict, search: Callable[[], _Verdict]) -> _Verdict:
+def contain_search_errors[Verdict: (AdmissionResult, Derivation)](
+    verdict: Verdict, search: Callable[[], Verdict]
+) -> Verdict:
     """Return the verdict with the advice that `search` adds. If the search fails, the hint names the error."""
     try:
         return search()

@@ -1,7 +1,5 @@
 """Admits or resizes a pod on a copy of the node, for `pinfold explain`. ../display/explanation.py presents the result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial

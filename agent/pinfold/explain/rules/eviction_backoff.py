@@ -5,8 +5,6 @@ replacement stays until it is an hour old, after the second until it is two hour
 time since the eviction, because the replacements in between may have been on other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -36,7 +34,7 @@ class Repeats:
     earlier_uids: frozenset[str]  # the pods that are no replacements, or whose eviction is already counted
 
 
-History = Mapping[Series, Repeats]
+type History = Mapping[Series, Repeats]
 
 
 def find_pause(history: History, record: PodRecord, after_seconds: float) -> float:

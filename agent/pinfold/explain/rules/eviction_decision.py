@@ -10,8 +10,6 @@ The replicas are the pods of one controller, or of all ReplicaSets of one Deploy
 missing, not ready or terminating, or if they cannot be listed. Kubernetes applies no disruption budget to a pending pod.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf

@@ -6,8 +6,6 @@ a Kubernetes pod also gets an Event. A fact that the state lacks belongs in `Pod
 Give an error or a warning a row in the table of marks in docs/guides/troubleshooting.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
@@ -86,7 +84,7 @@ class Finding:
         return f"{self.message}; {self.remedy}" if self.remedy else self.message
 
 
-Findings = Mapping[FindingKind, Finding]
+type Findings = Mapping[FindingKind, Finding]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

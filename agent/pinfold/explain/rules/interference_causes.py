@@ -5,8 +5,6 @@ A thread that starts and exits between the snapshots is missed. A busy SMT sibli
 the agent's measures of interference do not include its activity.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

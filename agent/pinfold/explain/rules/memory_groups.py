@@ -10,8 +10,6 @@ them. The note ignores the CPUs of newer pods.
 The reconcile loop never calls this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import dropwhile

@@ -4,8 +4,6 @@ In scope `container`, each container's memory is placed before the next one is c
 of nodes, so an init container of 50Mi on one node leaves no way to span that node and another.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A waiting pod is shown as `unplaced` after a restart of the agent, until the kub
 `unplaced` if `explain` gets its manifest instead of its name.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

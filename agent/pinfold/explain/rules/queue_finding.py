@@ -1,7 +1,5 @@
 """The queue's part of `pinfold explain`: its verdict on a manifest, and the pods that would be evicted for it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol

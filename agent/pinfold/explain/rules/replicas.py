@@ -1,7 +1,5 @@
 """Answers how many replicas of a workload fit on a node, by admitting one after another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial

@@ -5,8 +5,6 @@ It assumes that a recreated pod keeps its devices, and that no new pod arrives. 
 their queues hold them back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property

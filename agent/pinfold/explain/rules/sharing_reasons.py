@@ -8,8 +8,6 @@ Most containers are meant to run in a shared pool, so a fix is suggested only wh
 without a pod name shows a reason only for pods whose CPU request is at least 1 and equals the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

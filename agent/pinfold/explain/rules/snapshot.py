@@ -4,8 +4,6 @@ Three places build it: `NodeView.take_snapshot` in the agent, commands/explain/o
 ../snapshot_encoding.py in a client of the agent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

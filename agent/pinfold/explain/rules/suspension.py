@@ -3,8 +3,6 @@
 The agent still has allocations there, which a resume applies. `pinfold.daemon.publish.published_state` hides them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.explain.rules.sharing_reasons import SharedPoolCause, SharingReason

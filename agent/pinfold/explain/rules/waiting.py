@@ -5,8 +5,6 @@ brought up to date here, when they are shown, and at most once for each state. N
 The searches for advice run in the reader's thread. They are bounded, because they compete with the loop for the interpreter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace

@@ -18,8 +18,6 @@ If `hostIsolation` is not set, cpusets keep the CPUs in `isolcpus=`, so that `ta
 a new top-level slice can run on all CPUs until the agent reacts. The same can happen to a unit after `systemctl daemon-reload`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -44,7 +42,7 @@ from pinfold.policies.host_units.conflicts import (
 DEFAULT_IRQ = "default"
 
 
-Key = tuple[
+type Key = tuple[
     IsolationTarget, str
 ]  # the string is a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
 _DEFAULT_IRQ_KEY: Key = (IsolationTarget.INTERRUPTS, DEFAULT_IRQ)
@@ -262,7 +260,7 @@ def _is_new_irq(originals: OriginalHostAffinities, setting: AffinitySetting) -> 
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
-_Planned = tuple[AffinitySetting, CPUSet, CPUSet]  # a setting, its original value and its desired value
+type _Planned = tuple[AffinitySetting, CPUSet, CPUSet]  # a setting, its original value and its desired value
 
 
 def _plan_mask(originals: OriginalHostAffinities, setting: AffinitySetting, desired: DesiredIsolation) -> _Planned:

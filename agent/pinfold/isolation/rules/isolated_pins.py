@@ -9,8 +9,6 @@ If the agent runs as `pinfold.service`, services also leave the CPUs of a manife
 runs in it. With `hostIsolation: true`, they leave as soon as such a pod is admitted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The kinds of host activity that can be isolated."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -1,7 +1,5 @@
 """Formats amounts of memory for people. Tables and pages round them; rejections add the rounded form to the exact one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pinfold.model.text.plurals import format_count

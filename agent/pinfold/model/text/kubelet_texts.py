@@ -4,8 +4,6 @@ JSON, Events, reports and the checkpoint keep the kubelet's texts. A text can al
 release of the agent, so it is the only record of the amounts. They are read from it when it is shown.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

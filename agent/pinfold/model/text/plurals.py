@@ -1,7 +1,5 @@
 """Singular and plural forms for messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Escapes untrusted text for terminal output. For HTML and URLs, see `pinfold.support.display.html_text`."""
 
-from __future__ import annotations
-
 # Control characters and line separators, bidirectional controls (Trojan Source, CVE-2021-42574), and lone surrogates,
 # which JSON can represent but UTF-8 cannot.
 _CONTROL = (range(9), range(11, 32), range(127, 160), range(0x2028, 0x202A))

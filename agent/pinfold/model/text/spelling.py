@@ -3,8 +3,6 @@
 `is_similar` is strict, for a name that may belong to another program. `find_similar` suggests a name for one that is wrong.
 """
 
-from __future__ import annotations
-
 import re
 from difflib import get_close_matches
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The stored message is a whole sentence, because the APIs return it alone. It may come from an earlier release.
 """
 
-from __future__ import annotations
-
 import re
 
 from pinfold.model.text.kubelet_texts import write_sentences

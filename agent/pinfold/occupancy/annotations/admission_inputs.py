@@ -5,8 +5,6 @@ resources rather than individual pods, apart from unpinned pods with GPUs, so th
 On a node with devices, it also has their number for each resource and set of NUMA nodes, and the kubelet's topology policy.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

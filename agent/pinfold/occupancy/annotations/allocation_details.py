@@ -5,8 +5,6 @@ waits for nothing is usually not listed. The annotation also has what CPU prefer
 presence shows that the agent supports them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf

@@ -4,8 +4,6 @@ The admission annotation has only what is free. This one tells a scheduler which
 it ends.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The pinning states of a pod, as its annotation and `kubectl pinfold pods` name them."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

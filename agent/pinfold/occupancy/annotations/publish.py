@@ -5,8 +5,6 @@ preferences fits. It omits `pinfold.dev/allocations` next. If that is not enough
 and `kubectl pinfold fit` answers `Unknown`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace

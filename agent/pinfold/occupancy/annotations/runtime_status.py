@@ -1,7 +1,5 @@
 """What a running agent knows about itself and its pods, beyond its saved state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pinfold.explain.rules.findings import PodFacts

@@ -3,13 +3,11 @@
 Fields may be added within a schema version, so readers ignore unknown fields.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, TypeVar
+from typing import Any
 
 from pinfold.checkpoints.formats.state import decode_set
 from pinfold.enforcement.rules.verification import CheckedPod
@@ -20,7 +18,6 @@ from pinfold.support.parsing.json_text import compact
 
 SCHEMA = 1
 POD_SCHEMA = 2  # 1 lacks `verified`
-_E = TypeVar("_E", bound=StrEnum)
 
 
 class AgentMode(StrEnum):
@@ -205,7 +202,7 @@ def parse_annotation(text: str, newest_schema: int = SCHEMA) -> Field:
     return root
 
 
-def _decode_enum(enum_type: type[_E], value: Field) -> _E:
+def _decode_enum[E: StrEnum](enum_type: type[E], value: Field) -> E:
     try:
         return enum_type(value.text())
     except ValueError as error:

@@ -4,8 +4,6 @@ Zones contain CPU counts, not CPU IDs. The estimate therefore assumes one CPU pe
 policy options and feature gates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import count, islice

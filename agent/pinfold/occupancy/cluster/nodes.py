@@ -3,8 +3,6 @@
 A healthy agent has a recent heartbeat and a ready status. If the agent runs in a pod, the pod must be ready too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

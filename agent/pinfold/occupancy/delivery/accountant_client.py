@@ -14,8 +14,6 @@ A dry run asks whether the queues would still admit some of the running pods (`s
 repeated only once per heartbeat interval, unless the pods have changed or one of them was not allowed.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

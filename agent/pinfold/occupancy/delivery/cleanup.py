@@ -1,7 +1,5 @@
 """API server requests for uninstalling pinfold: finding its DaemonSets and deleting the reports that it published."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from urllib.parse import quote

@@ -7,8 +7,6 @@ The epoch is derived from both the clock and the file `report_epoch`, so it incr
 the clock was set back.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from contextlib import suppress

@@ -12,8 +12,6 @@ are more than a minute behind are a problem, and `kubectl pinfold pods` does not
 caught up.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Passes the newest occupancy report from the reconcile loop to a delivery thread."""
 
-from __future__ import annotations
-
 import threading
 
 from pinfold.occupancy.rules.values import Occupancy

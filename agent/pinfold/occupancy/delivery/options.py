@@ -1,7 +1,5 @@
 """Options and errors shared by the writers of the NodeResourceTopology object and the pod annotations."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from http import HTTPStatus

@@ -16,8 +16,6 @@ corrects a forged `pinfold.dev/room-found`, which pinfold never reads. A forged 
 and makes `pinfold doctor` assume that the device plugin's policy works.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -63,7 +61,7 @@ _TRIES = 5
 _MIRROR_BACKOFF_SECONDS = 600.0  # the longest wait before a missing mirror pod is looked for again
 _POD_CHANGED = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
 
-Values = tuple[str | None, ...]  # one for each key; None for no annotation
+type Values = tuple[str | None, ...]  # one for each key; None for no annotation
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +228,7 @@ class PodAnnotationWriter:
         try:
             uid, listed = self._read_listed_pod(pod)
             is_finished = (pod.get("status") or {}).get("phase") in _FINISHED
-        except (KeyError, TypeError, AttributeError):
+        except KeyError, TypeError, AttributeError:
             return  # the pod source reports an invalid pod
         if is_deleted or is_finished:
             self._watched.discard(uid)

@@ -4,8 +4,6 @@ Each file is a complete report, written atomically and fsynced, and the names so
 files exceeds the limit, the oldest are deleted, because each report supersedes the earlier ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

@@ -5,8 +5,6 @@ object, pinfold reports the conflict. pinfold takes ownership only after the obj
 ten minutes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Renders an occupancy report, as decoded from its JSON, for `pinfold occupancy`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The heartbeat annotation of a NodeResourceTopology object, which distinguishes an idle agent from a dead one."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -7,8 +7,6 @@ The pod fingerprint is `pfp0v001` followed by a hash of the pod names. A schedul
 with the object only if the fingerprint matches the pods that it knows.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ To add a field to the report, declare it in `../rules/values.py`, set it in
 encode it here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any

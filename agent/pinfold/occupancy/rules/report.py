@@ -5,8 +5,6 @@ generation. To add a field, define it in values.py, fill it here, and encode it 
 `pinfold.occupancy.formats.report`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

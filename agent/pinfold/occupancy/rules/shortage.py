@@ -11,8 +11,6 @@ A shortage includes what is free but not yet allocated. `status` and `explain` n
 release.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 
@@ -36,7 +34,7 @@ _MARKS = (*SIZE_REASONS, Reason.CPUS_OFFLINE, Reason.HARDWARE_GONE)
 REASONS = (*map(str, _MARKS), UNPLACED)
 _CPU = "cpu"
 
-_Lacks = dict[str, Counter[str]]  # container name or WHOLE_POD -> resource -> CPUs or bytes
+type _Lacks = dict[str, Counter[str]]  # container name or WHOLE_POD -> resource -> CPUs or bytes
 
 
 def find_shortages(managers: Managers, state: State) -> dict[str, PodShortage]:

@@ -1,7 +1,5 @@
 """The values of the occupancy report, which tells schedulers and accountants what a node's pods use."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
@@ -30,7 +28,7 @@ class Held:
     memory: Mapping[str, int] = field(default_factory=dict)  # resource type -> bytes
 
 
-Holdings = Mapping[int, Held]  # NUMA node -> allocation; nodes without one are omitted
+type Holdings = Mapping[int, Held]  # NUMA node -> allocation; nodes without one are omitted
 
 
 @dataclass(frozen=True, slots=True)

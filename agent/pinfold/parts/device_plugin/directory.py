@@ -9,8 +9,6 @@
 A kubelet that starts deletes all sockets, except those in subdirectories.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

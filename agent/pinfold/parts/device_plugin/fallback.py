@@ -12,8 +12,6 @@ agent, so it can still reject a pod that directly follows the forced deletion of
 of any such pod in the first second of a freeze.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from pinfold.proto import deviceplugin_v1beta1_pb2 as api

@@ -1,7 +1,5 @@
 """Passes the CPU tokens of each published view to the device plugin."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

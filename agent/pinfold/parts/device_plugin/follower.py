@@ -1,7 +1,5 @@
 """The plugin process's connection to the agent: it receives and saves the list of tokens, and reports its own state."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The agent's side of the device plugin: it serves the tokens to the plugin process, or else to the kubelet."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

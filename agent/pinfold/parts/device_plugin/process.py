@@ -12,8 +12,6 @@ It reads no pod, and writes no cgroup. It registers again after a restart of the
 Each upgrade leaves the harmless error `failed to get device plugin options` in the kubelet's log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

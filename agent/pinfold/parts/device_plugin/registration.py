@@ -1,7 +1,5 @@
 """Registers a server with the kubelet, and replaces one server with another while the kubelet keeps admitting pods."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -10,8 +10,6 @@ messages are plain bytes.
     Probe           returns the kubelet's topology policy; fails while the agent's reconcile loop is stalled
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

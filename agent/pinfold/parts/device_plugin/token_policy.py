@@ -1,7 +1,5 @@
 """Reads the chart's admission policy for CPU tokens, and the namespaces' labels that enable it, for `pinfold doctor`."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 from pinfold.parts.queues.formats.queue_objects import parse_rfc3339_time

@@ -9,8 +9,6 @@ The agent waits for up to 14 s. New pods then stay pending until ten seconds aft
 `nodeName` is rejected.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from urllib.parse import quote

@@ -4,8 +4,6 @@ Amounts are floats in the scheduler's units, as upstream: CPU in millicores, mem
 (fractions allowed). `formats/queue_objects.py` decodes the objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -91,7 +89,7 @@ class QueueShare:
         return self.queue.parent
 
 
-QueueShares = Mapping[str, QueueShare]  # by queue name
+type QueueShares = Mapping[str, QueueShare]  # by queue name
 
 
 class UncheckedConstraint(StrEnum):

@@ -1,7 +1,5 @@
 """The routes of kube-scheduler's extender API. Source: k8s.io/kube-scheduler/extender/v1, with `nodeCacheCapable: true`."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

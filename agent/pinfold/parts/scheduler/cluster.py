@@ -4,8 +4,6 @@ After a pod with resource claims is bound, its node gets no pinned pod until it 
 not reserved for it is not bound. The claim of an extended resource cannot be checked until the pod's status names it.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

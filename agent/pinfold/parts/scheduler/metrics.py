@@ -1,7 +1,5 @@
 """The extender's metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 

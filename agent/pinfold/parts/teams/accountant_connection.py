@@ -1,7 +1,5 @@
 """Connects the reconcile loop to the accountant that limits the manifest pods: the agent's own, or else a separate one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

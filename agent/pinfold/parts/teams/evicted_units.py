@@ -6,8 +6,6 @@ unit, they are started one by one, with all that they want. systemd does not sta
 without it meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import secrets
@@ -164,7 +162,7 @@ def start_units(bus: SystemdBus, plan: StartPlan) -> None:
     helper = f"{_RETURN_PREFIX}{secrets.token_hex(4)}.service"
     try:
         bus.start_together(helper, "Start the units that pinfold has evicted", plan.starts, plan.suppressed)
-    except (SystemdPermissionError, UnsupportedCallError):  # a policy can forbid transient units
+    except SystemdPermissionError, UnsupportedCallError:  # a policy can forbid transient units
         request_for_each(bus.start, plan.starts)
 
 

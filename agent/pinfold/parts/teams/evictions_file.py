@@ -3,8 +3,6 @@
 Queues are optional, so their data is not in the state file. Damage to this file therefore loses no allocation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

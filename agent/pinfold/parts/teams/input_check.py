@@ -1,7 +1,5 @@
 """Finds the mistakes in the queue objects and in the manifests' queue labels, without a running agent."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

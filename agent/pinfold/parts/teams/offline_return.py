@@ -1,7 +1,5 @@
 """Ends evictions while no agent runs: for `pinfold unpin`, `pinfold release` and the removal of pinfold."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ After a release, `pinfold pause --off` stops them again if the pod still waits. 
 while the agent is down, the service can start, and the administrator must start its units.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -4,8 +4,6 @@ The file `queue_rejections` lists the waiting pods that a valid queue has reject
 while the queues cannot be read. Queues are optional, so their data is not in the state file.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Sequence

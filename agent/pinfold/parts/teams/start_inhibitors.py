@@ -1,7 +1,5 @@
 """Keeps evicted services from starting, with the links of `pinfold.pins.inhibitor_links`, and reports those that have failed."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 from functools import partial

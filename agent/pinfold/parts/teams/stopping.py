@@ -4,8 +4,6 @@ The units in the slice of a pin are stopped through systemd, with their own stop
 `pinfold exec` get SIGTERM as containers do: only the topmost processes, which pass it on.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterable, Mapping, Sequence

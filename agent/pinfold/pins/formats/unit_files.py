@@ -4,8 +4,6 @@ Sources: systemd.unit(5) for drop-ins, templates and aliases; systemd.exec(5);
 systemd.resource-control(5); systemd-system.conf(5).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

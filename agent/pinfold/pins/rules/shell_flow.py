@@ -3,8 +3,6 @@
 Only comparisons of known strings are evaluated. Any other condition may be true or false, and a function may be called.
 """
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Iterator, MutableMapping, Sequence

@@ -3,8 +3,6 @@
 A value that only the running script knows becomes one of the marks below. Source: POSIX, Shell Command Language, 2.2 to 2.7.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 

@@ -11,8 +11,6 @@ The copy is the drop-in `zz-inherited.conf`. A limit and its copy count separate
 services together can use 16 GiB. To keep the total, the administrator must divide it between the two.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -33,8 +31,10 @@ _ROOT_SLICE = "-.slice"
 _CONFLICTS_WITH_PINS = re.compile(r"(Startup)?Allowed(CPUs|MemoryNodes)|DisableControllers")
 _DROP_IN = "zz-inherited.conf"  # it applies after the administrator's drop-ins, and before that of `pinfold pin`
 
-_Copies = Mapping[str, Sequence[SettingGroup]]  # by the unit that gets them
-_Running = Mapping[str, Sequence[str]]  # by each of `Move.destinations`: that unit and those in it, if they are active
+type _Copies = Mapping[str, Sequence[SettingGroup]]  # by the unit that gets them
+type _Running = Mapping[
+    str, Sequence[str]
+]  # by each of `Move.destinations`: that unit and those in it, if they are active
 
 
 def advise_on_loss(move: Move, lost: Sequence[SettingGroup], running: _Running) -> str:

@@ -11,8 +11,6 @@ be resized, but cannot grow beyond a limit that it lacks.
 For a container, `pinfold pin` only warns. `pinfold exec` makes no such check.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

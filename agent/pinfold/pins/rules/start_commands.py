@@ -4,8 +4,6 @@ Such a command fails with EINVAL if the service's cgroup has none of the CPUs or
 Source: taskset(1), numactl(8), and "Command lines" in systemd.service(5).
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -279,7 +277,7 @@ def _parse_ids(option: str, value: str) -> CPUSet:
     """Return the CPUs or NUMA nodes of a list, or of a mask if there is no option. Empty if the value is neither."""
     try:
         return CPUSet.parse(value) if option else CPUSet(int(value.replace(",", ""), 16))
-    except (CPUListError, ValueError):
+    except CPUListError, ValueError:
         return CPUSet()
 
 

@@ -1,7 +1,5 @@
 """The JSON fields of an allocation that the status, explanations and decision records share."""
 
-from __future__ import annotations
-
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.isolation import Isolation
 from pinfold.model.pod import Pod

@@ -4,8 +4,6 @@ A stored fingerprint covers all metadata, as in every release, so that an upgrad
 The rest of a manifest is unchanged if it has that fingerprint again with the labels and annotations of the pod's record.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The one list of a manifest's findings. `pinfold explain --lint` prints all, and the agent reports some as problems."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from pinfold.pods.desired import DesiredPod

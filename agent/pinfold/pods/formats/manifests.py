@@ -4,8 +4,6 @@ An invalid document does not affect the others. Each pod gets the defaults that 
 fingerprint that distinguishes a resize from other edits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from fractions import Fraction

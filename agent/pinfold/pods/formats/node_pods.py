@@ -5,8 +5,6 @@ ones, `allocatedResources` has those that the kubelet accepted, and the status's
 The pod's conditions report the progress of a resize.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Resolves pod names on the command line (NAME, pod/NAME, NAMESPACE/NAME) and suggests corrections for typos."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Sequence
 

@@ -5,11 +5,8 @@ Decoding applies no defaults; see `pinfold.pods.formats.manifests`. Resources ar
 No check is stricter than the API server's, which limits only the size of a whole object and validates little of its status.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
-from typing import TypeAlias
 
 from pinfold.errors import BadInputError
 from pinfold.model.pod import (
@@ -35,7 +32,7 @@ from pinfold.pods.formats.resource_lists import (
 )
 from pinfold.support.parsing.fields import Field, FieldError
 
-JSONObject: TypeAlias = Mapping[str, object]
+type JSONObject = Mapping[str, object]
 
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 # unlike in DNS, a part may be longer than 63 characters

@@ -3,8 +3,6 @@
 Only the representation changes here; validation happens there. The JSON forms follow apimachinery's Quantity and Time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 

@@ -4,8 +4,6 @@ For example, a request of 1 CPU is read back as 975m on cgroup v2.
 Source: kubelet kubelet_pods.go (convertToAPIPodLevelResourcesStatus), kubernetes/kubernetes#137628.
 """
 
-from __future__ import annotations
-
 from pinfold.model.cgroup_settings import MAX_SHARES, MIN_SHARES, quota_of, shares_of, weight_of
 from pinfold.model.pod import CPU, MEMORY
 from pinfold.model.quantity import Quantity

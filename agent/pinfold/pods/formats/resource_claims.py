@@ -5,8 +5,6 @@ number, a list of numbers or a string, and then `_PCI_ATTRIBUTES`, which are loo
 and the standard domain comes first. Intel's Gaudi driver has only `pcieRoot`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

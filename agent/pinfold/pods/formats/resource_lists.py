@@ -1,7 +1,5 @@
 """Decodes and encodes core/v1 ResourceList and ResourceRequirements for pods, nodes and reports."""
 
-from __future__ import annotations
-
 import re
 
 from pinfold.model.pod import ResourceList, ResourceRequirements

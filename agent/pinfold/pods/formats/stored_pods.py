@@ -3,8 +3,6 @@
 Only these decoders read that field. A manifest or an API object goes through `decode_pod`, and so cannot set a fact.
 """
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from dataclasses import asdict, fields, replace

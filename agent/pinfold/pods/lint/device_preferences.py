@@ -4,8 +4,6 @@ The kubelet chooses devices first, and sees at most how many CPUs are free on ea
 NUMA node that cannot meet the preferences although another can. Counting only some CPUs would turn other pods away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

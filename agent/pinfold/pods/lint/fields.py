@@ -3,8 +3,6 @@
 `kubectl apply` rejects such fields. If they were silently ignored, the pod would run without the intended settings.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator, Mapping
 from typing import Any

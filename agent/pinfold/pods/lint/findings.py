@@ -1,7 +1,5 @@
 """What a lint finds in a manifest."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

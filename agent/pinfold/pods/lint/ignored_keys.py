@@ -4,8 +4,6 @@ These problems raise no alert, and do not make the node `Degraded`. The agent re
 see the metadata of the pod's workload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain
 

@@ -4,8 +4,6 @@ No finding is an error, because the pod runs without the key. The input is the u
 a pod before they drop the keys that the agent does not read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

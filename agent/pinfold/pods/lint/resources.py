@@ -3,8 +3,6 @@
 Each finding names the field and suggests a fix. Pods with pod-level resources (KEP-5526) have additional rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

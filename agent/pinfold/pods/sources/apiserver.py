@@ -1,7 +1,5 @@
 """The `apiserver` pod source, which lists and watches the pods that are bound to this node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from math import inf

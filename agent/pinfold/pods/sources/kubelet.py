@@ -4,8 +4,6 @@ The response is a PodList of all pods that the kubelet manages, including static
 even if nothing has changed. Source: pkg/kubelet/server (getPods) of 1.36.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import time
@@ -64,7 +62,7 @@ class KubeletSource:
             self.feed.publish(self._pods.build_source_view(time.monotonic()))
         return self._period
 
-    def _iter_pods(self, reader: ListReader, listed: dict[str, _ListedPod]) -> Generator[object, None, None]:
+    def _iter_pods(self, reader: ListReader, listed: dict[str, _ListedPod]) -> Generator[object]:
         """Yield the pods of a response, and add them to `listed` by UID. A pod with an unchanged text is not decoded."""
         seen = self._seen or {}
 

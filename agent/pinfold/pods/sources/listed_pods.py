@@ -3,8 +3,6 @@
 If an update of a pod cannot be decoded, its last valid version is kept: invalid data does not mean that the pod terminated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import marshal
 from bisect import bisect_left

@@ -5,8 +5,6 @@ until the file is removed. A partially written file may be valid but incomplete,
 only after two reads give the same result.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -29,7 +27,7 @@ SUFFIXES = (".yaml", ".yml", ".json")
 _BACKUPS = ("~", ".bak", ".swp", ".orig", ".old", ".tmp", ".rpmsave", ".rpmnew", ".dpkg-old", ".dpkg-dist", ".dpkg-new")
 MAX_FILES = 4096  # more files than this indicate a misconfiguration, and reading them would stall the loop
 
-_Signature = tuple[int, int, int, int]  # inode, size, mtime, ctime
+type _Signature = tuple[int, int, int, int]  # inode, size, mtime, ctime
 _UNREADABLE: _Signature = (0, 0, 0, 0)
 _READ_AGAIN: _Signature = (-1, -1, -1, -1)
 

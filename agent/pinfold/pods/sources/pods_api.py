@@ -12,8 +12,6 @@ desired resources of a pod with a pending resize, the agent calls GetPod.
 Source: pkg/kubelet/apis/pods/server.go and status/status_manager.go of 1.36.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import os
@@ -23,7 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 from urllib.parse import quote
 
 import grpc
@@ -118,14 +116,13 @@ def probe_pods_api(path: Path, timeout_seconds: float) -> int:
             raise _convert_rpc_error(path, error) from error
 
 
-_T = TypeVar("_T")
 _Call = grpc.aio.UnaryStreamCall[v1alpha1.WatchPodsRequest, v1alpha1.WatchPodsEvent]
 
 
 class EventLoop(Protocol):
     """An event loop that runs in its own thread."""
 
-    def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and wait for its result."""
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -173,7 +170,7 @@ class _PodsStream:
         if call is not None:
             self._loop.call_soon(call.cancel)
 
-    def _run_on_loop(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def _run_on_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return self._loop.run(coroutine)
         except concurrent.futures.CancelledError as error:

@@ -4,8 +4,6 @@ The thread never blocks the loop. While a source is unreachable, its last snapsh
 any pod to be treated as terminated.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

@@ -6,8 +6,6 @@ A service that was pinned before the memory policy `Static` was enabled still us
 from being pinned. `pinfold pin UNIT --memory SIZE` pins its memory without a restart, even if the size is the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from pinfold.model.pod import CPU, MEMORY, Pod

@@ -1,7 +1,5 @@
 """The node as one value: every fact that an admission depends on, apart from the pod and its devices."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Self

@@ -4,8 +4,6 @@
 functions that return the node's new allocations, or the unchanged ones if the pod is rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

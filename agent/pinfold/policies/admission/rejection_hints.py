@@ -1,7 +1,5 @@
 """The hints that need no trial admission, for the reconcile loop. They refer to `pinfold explain` for what would fit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.device_counts import select_devices

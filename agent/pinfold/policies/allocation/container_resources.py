@@ -1,7 +1,5 @@
 """Derives each container's CPUs, isolation level, memory nodes and CFS quota from the allocations (KEP-2625, KEP-5526)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import CPUSet, NodeMask

@@ -3,8 +3,6 @@
 A container without devices, or one that is larger than its devices' NUMA nodes, must not take what another needs beside its GPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

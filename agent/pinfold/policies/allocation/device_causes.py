@@ -1,7 +1,5 @@
 """Explains why a container is not beside its devices, so that nobody recreates a pod that would get the same allocation."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import reduce
 from operator import and_

@@ -3,8 +3,6 @@
 A draft exists only during one call of `pinfold.policies.allocation.scopes.admit`. A rejection discards it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

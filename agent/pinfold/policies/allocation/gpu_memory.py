@@ -1,7 +1,5 @@
 """Extends the pinned memory of a container with devices to the NUMA nodes of its CPUs. No page has to move for that."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.cpuset import CPUSet, NodeMask

@@ -11,12 +11,9 @@ The other order needs a topology policy other than `none`. In it, the NUMA nodes
 The pod holds only that request, so a strict policy rejects it if an init container would have to reuse CPUs on two NUMA nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import chain
-from typing import TypeVar
 
 from pinfold.model.cpuset import CPUSet, NodeMask, union_of
 from pinfold.model.devices import PodDevices
@@ -41,8 +38,6 @@ from pinfold.policies.topologymanager.hints import Hint, ProviderHints
 from pinfold.policies.topologymanager.merge import merge
 from pinfold.policies.topologymanager.options import TopologyScope
 from pinfold.policies.topologymanager.providers import cpu_hints
-
-_Value = TypeVar("_Value")
 
 
 def serves_init_containers_last(managers: Managers, devices: PodDevices | None, pod: Pod) -> bool:
@@ -181,5 +176,5 @@ def _allocate_memory(draft: AdmissionDraft, name: str, request: Request, cpu_nod
         raise AllocationError(f"the memory of init container {name} does not fit on the pod's NUMA nodes")
 
 
-def _in_spec_order(pod: Pod, by_name: Mapping[str, _Value]) -> dict[str, _Value]:
+def _in_spec_order[Value](pod: Pod, by_name: Mapping[str, Value]) -> dict[str, Value]:
     return {container.name: by_name[container.name] for container in pod.containers if container.name in by_name}

@@ -4,8 +4,6 @@ The kubelet merges hints first, and then chooses devices within the result. pinf
 that is not preferred says nothing about them: it has the lowest IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pinfold.model.accelerators import is_accelerator, select_accelerators

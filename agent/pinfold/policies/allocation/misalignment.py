@@ -3,8 +3,6 @@
 This runs only after a rejection. The decision itself is made in `pinfold.policies.topologymanager.merge`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ An ordinary init container uses the pod's CPUs, except those of the sidecars tha
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, AllocatePod; KEP-5526.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.model.cpuset import CPUSet, NodeMask

@@ -1,7 +1,5 @@
 """The result of admitting one pod: its allocation or rejection reason, and the merged topology hints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

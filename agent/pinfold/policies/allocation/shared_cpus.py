@@ -8,8 +8,6 @@ Its CFS quota still applies. Earlier sidecars, other init containers, debug cont
 isolated CPUs are never shared.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Self
 

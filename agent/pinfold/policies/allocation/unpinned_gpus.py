@@ -6,8 +6,6 @@ is misaligned. A pod's pinned containers leave the same room for its own unpinne
 them with all its GPUs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -10,8 +10,6 @@ can allocate CPUs that are in use.
 Source: kubelet cm/cpumanager/cpu_assignment.go, takeByTopologyNUMAPacked and takeByTopologyNUMADistributed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, zip_longest

@@ -20,8 +20,6 @@ this module skips such a subset.
 The cost of a split is the change in the sum of squares of the nodes' free CPUs, divided by the group size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
@@ -331,7 +329,7 @@ class _RemainderDistributionSearch:
                     min(skip, take + one_more) for skip, take in zip(going_on[groups + 1 :], going_on, strict=False)
                 ]
                 going_on = going_on[: groups + 1] + best
-                going_on[groups:] = map(min, going_on[groups:], taken)
+                going_on[groups:] = map(min, going_on[groups:], taken, strict=False)
             else:
                 best = [min(skip, take + cost) for skip, take in zip(going_on[groups:], going_on, strict=False)]
                 going_on = going_on[:groups] + best

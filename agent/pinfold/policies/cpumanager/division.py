@@ -4,8 +4,6 @@
 chosen. The kubelet's algorithm then chooses the CPUs within each region.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -151,6 +149,6 @@ def shrink_divided(
             own = kept & region
             candidates = own | _narrow(manager, division, spare & region, own, count)
             kept |= shrink(manager, candidates, kept, count, preferred=preferred)
-    except (NotEnoughCPUs, SMTAlignmentError):
+    except NotEnoughCPUs, SMTAlignmentError:
         return None
     return kept

@@ -4,8 +4,6 @@ Scaling up keeps all current CPUs, and scaling down prefers the initial allocati
 by the admission rules, which gives the best alignment possible without moving the container.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -128,7 +126,7 @@ def _simulate_fresh_allocation(
     """Dry-run a fresh CPU allocation at the container's new size. Return the CPUs, or None on failure."""
     try:
         return allocate(manager, usable_cpus, len(current_cpus) + additional_count, affinity, current_cpus)
-    except (NotEnoughCPUs, SMTAlignmentError):
+    except NotEnoughCPUs, SMTAlignmentError:
         return None
 
 

@@ -18,8 +18,6 @@ with more free CPUs as available on a NUMA node.
 * Isolated CPUs return to the shared pool on a released node, and in checkpoints that are exported for a kubelet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ The rule takes the fewest sockets that the topology policy allows, without any o
 the container's GPUs, and a resize prefers the CPUs beside the container's pinned memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

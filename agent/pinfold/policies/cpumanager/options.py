@@ -1,7 +1,5 @@
 """Options of the static CPU manager policy: names, maturity levels and conflicts (kubelet cm/cpumanager/policy_options.go)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ While an init container runs, the only other running containers are the sidecars
 reuses as many CPUs of the remaining containers as it can, so that the pod holds no more than its peak request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import takewhile
 

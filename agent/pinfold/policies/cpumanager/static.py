@@ -5,8 +5,6 @@ individual CPUs. Pods with pod-level resources in scope pod are admitted in `pin
 Source: kubelet cm/cpumanager/policy_static.go; KEP-3570.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import gcd

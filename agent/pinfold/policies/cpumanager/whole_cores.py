@@ -7,8 +7,6 @@ Such cores occur on hybrid processors, and when SMT siblings are offline. With `
 resized if whole free cores add up to its request, on NUMA nodes that the topology policy accepts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -12,13 +12,11 @@ is repeated with some of them hidden, and the new result is used if it is aligne
    That alone moves no pod to other NUMA nodes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from pinfold.model.cpuset import CPUSet, NodeMask, union
 from pinfold.model.state import CPUState, Grants, nodes_of
@@ -40,9 +38,6 @@ class _Allocation(Protocol):
 
     @property
     def affinities(self) -> Mapping[str, Hint]: ...
-
-
-_Result = TypeVar("_Result", bound=_Allocation)
 
 
 class _Alignment(NamedTuple):
@@ -75,15 +70,15 @@ def allocates_new_cpus(before: CPUState, after: CPUState) -> bool:
     return any(after.held_by(uid) - before.held_by(uid) for uid in {*after.entries, *after.pod_entries})
 
 
-def avoid_confined_cpus(
+def avoid_confined_cpus[Result: _Allocation](
     managers: Managers,
     grants: Grants,
     uid: str,
-    usual: _Result,
-    decide: Callable[[Managers, Grants], _Result | None],
+    usual: Result,
+    decide: Callable[[Managers, Grants], Result | None],
     *,
     has_devices: bool,
-) -> tuple[_Result, Grants]:
+) -> tuple[Result, Grants]:
     """Return the best result for a pod's admission or resize, and the node's allocations after it.
 
     grants: the allocations before the request.
@@ -107,16 +102,16 @@ def avoid_confined_cpus(
 
 
 @dataclass(slots=True)
-class _Search(Generic[_Result]):
+class _Search[Result: _Allocation]:
     """A greedy search for the CPUs that can be hidden from one request."""
 
     managers: Managers
     manager: CPUManager
     before: Grants
     uid: str
-    decide: Callable[[Managers, Grants], _Result | None]
-    usual: _Result
-    best: _Result
+    decide: Callable[[Managers, Grants], Result | None]
+    usual: Result
+    best: Result
     best_grants: Grants
     dedicated: CPUSet = field(default_factory=CPUSet)  # the CPUs of the third aim
     keeps_nodes: bool = False
@@ -248,7 +243,7 @@ class _Search(Generic[_Result]):
             hidden |= more
         return False
 
-    def _decide_without(self, managers: Managers, cpus: CPUSet) -> tuple[_Result, Grants] | None:
+    def _decide_without(self, managers: Managers, cpus: CPUSet) -> tuple[Result, Grants] | None:
         self.attempts += 1
         state = self.before.cpu
         hidden = cpus & self.manager.unallocated_cpus(state) - self.manager.reserved
@@ -261,7 +256,7 @@ class _Search(Generic[_Result]):
         pod_entries = {uid: held for uid, held in after.pod_entries.items() if uid != _HIDDEN}
         return result, replace(result.grants, cpu=CPUState(after.default | shared, after.entries, pod_entries))
 
-    def _is_as_aligned(self, result: _Result) -> bool:
+    def _is_as_aligned(self, result: Result) -> bool:
         usual, other = self._measure_alignment(self.usual), self._measure_alignment(result)
         if usual.keys() != other.keys():
             return False
@@ -281,7 +276,7 @@ class _Search(Generic[_Result]):
             return True
         return new.cpus_by_node.keys() == old.cpus_by_node.keys() and not self.manager.options.distribute_across_numa
 
-    def _measure_alignment(self, result: _Result) -> dict[str, _Alignment]:
+    def _measure_alignment(self, result: Result) -> dict[str, _Alignment]:
         """Return the alignment of each container, and of the pod ("")."""
         topology, options, grants = self.manager.topology, self.manager.options, result.grants
         memory = {**grants.memory.entries.get(self.uid, {}), "": grants.memory.pod_entries.get(self.uid, ())}

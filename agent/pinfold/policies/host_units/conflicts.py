@@ -9,8 +9,6 @@ the program's threads or workers divide all CPUs among themselves. With host iso
 minute after its process has exited, so that it can restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase

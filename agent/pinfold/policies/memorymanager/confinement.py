@@ -11,8 +11,6 @@ A running pod is confined only once its new NUMA nodes have room for its pages. 
 A pod that is deleted by force can count as unconfined until its processes have exited.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -35,7 +33,7 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.pin_commands import format_pin_command
 
 # For the NUMA nodes to which containers of a pod are to be confined: the result of `count_bytes_to_move`.
-Needs = Mapping[NodeMask, int]
+type Needs = Mapping[NodeMask, int]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,6 @@ memory returns to its first node. It stays on both if the container started on b
 node, or if another pod has joined the group. Without devices, memory gets a further node only if it needs the room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import chain

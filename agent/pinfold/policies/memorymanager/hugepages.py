@@ -5,8 +5,6 @@ on the node, use hugepages that the memory manager does not track (kubernetes/ku
 The caller reads the free page counts from sysfs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

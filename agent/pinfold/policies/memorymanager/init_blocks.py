@@ -10,8 +10,6 @@ of its nodes (overflow.py), so the pods on a node without room for that are not 
 policy but `none`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -23,7 +21,7 @@ from pinfold.model.state import Blocks, MemoryBlock
 from pinfold.policies.memorymanager.static import MachineState, Request, blocks_on, charge, release
 from pinfold.policies.peak import find_init_shortage, list_init_containers, sum_blocks
 
-Entries = Mapping[str, Blocks]  # one pod's blocks, by container
+type Entries = Mapping[str, Blocks]  # one pod's blocks, by container
 
 
 def find_init_requests(pod: Pod, entries: Entries, requests: Mapping[str, Request]) -> dict[str, Request]:

@@ -5,8 +5,6 @@ An allocation reserves nothing in the kernel, so processes without pinned memory
 Page cache and reclaimable slab count as free, but swap does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -18,9 +16,9 @@ from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.model.text.plurals import format_numa_nodes
 from pinfold.policies.memorymanager.tables import blocks_by_owner, bytes_by_group, find_memory_groups
 
-ByNode = Mapping[int, int]  # bytes
-Available = Mapping[int, Mapping[str, int]]  # NUMA node -> resource -> bytes that are free or reclaimable
-Pool = tuple[NodeMask, str]  # a NUMA node, or a group that multi-node allocations tie together, and a resource
+type ByNode = Mapping[int, int]  # bytes
+type Available = Mapping[int, Mapping[str, int]]  # NUMA node -> resource -> bytes that are free or reclaimable
+type Pool = tuple[NodeMask, str]  # a NUMA node, or a group that multi-node allocations tie together, and a resource
 
 CALM_SAMPLES = 6  # a shortage ends after this many samples in a row with enough memory
 _CALM_MARGIN = 0.02  # of the unused memory, which must then be available in addition

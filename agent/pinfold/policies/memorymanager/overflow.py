@@ -13,8 +13,6 @@ unconfined pod get all nodes before it starts. Otherwise they stay confined unti
 A container without a limit counts with the pod's limit, and a Kubernetes pod counts from its start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -27,7 +25,7 @@ from pinfold.policies.memorymanager.tables import blocks_by_owner
 from pinfold.policies.pods.qos import pod_qos
 from pinfold.policies.pods.source_kinds import KUBELET_SOURCES
 
-Owner = tuple[str, str]  # the pod's UID and the container's name, which is "" for a pod-level allocation
+type Owner = tuple[str, str]  # the pod's UID and the container's name, which is "" for a pod-level allocation
 
 
 @dataclass(frozen=True, slots=True)

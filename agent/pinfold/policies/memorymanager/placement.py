@@ -3,8 +3,6 @@
 Source: kubelet cm/memorymanager/policy_static.go, Allocate, getDefaultHint and extendTopologyManagerHint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.model.cpuset import NodeMask, bits, node_ids, node_mask

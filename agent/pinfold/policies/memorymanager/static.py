@@ -5,8 +5,6 @@ placement.py chooses the NUMA nodes of a block. Pods with pod-level resources in
 Source: kubelet cm/memorymanager/policy_static.go; KEP-1769.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -17,9 +15,9 @@ from pinfold.model.state import Blocks, MemoryBlock, MemoryTable, NUMANodeState
 from pinfold.policies.go_text import print_bytes, quote
 from pinfold.topology.machine import Machine
 
-MachineState = Mapping[int, NUMANodeState]
-Request = Mapping[str, int]  # "memory" or "hugepages-<size>" -> bytes
-Reusable = Mapping[NodeMask, Mapping[str, int]]  # NUMA nodes -> resource -> bytes of finished init containers
+type MachineState = Mapping[int, NUMANodeState]
+type Request = Mapping[str, int]  # "memory" or "hugepages-<size>" -> bytes
+type Reusable = Mapping[NodeMask, Mapping[str, int]]  # NUMA nodes -> resource -> bytes of finished init containers
 
 
 class MemoryReservationError(BadInputError):

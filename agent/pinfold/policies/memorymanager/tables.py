@@ -10,8 +10,6 @@ As in the kubelet, memory that spans NUMA nodes is released in node order, so ea
 Source: kubelet cm/memorymanager/policy_static.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -20,7 +18,7 @@ from pinfold.model.derived import IncrementalCache
 from pinfold.model.state import Blocks, MemoryState, NUMANodeState, nodes_of
 from pinfold.policies.memorymanager.static import MachineState
 
-Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
+type Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
 
 
 def charged_blocks(memory: MemoryState, uid: str) -> Blocks:

@@ -3,8 +3,6 @@
 It is shown as `degraded`, but is not saved: a saved mark makes the agent retry or repair the pod's allocation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
@@ -16,7 +14,9 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 
 MEMORY_NOT_CONFINED = "MemoryNotConfined"
 _MAX_NAMED_PODS = 5
-PinAdviser = Callable[[PodRecord], str]  # returns how to pin the memory of a pin; "" for a pod that it does not know
+type PinAdviser = Callable[
+    [PodRecord], str
+]  # returns how to pin the memory of a pin; "" for a pod that it does not know
 
 
 def list_pod_names(state: State, uids: Iterable[str]) -> list[str]:

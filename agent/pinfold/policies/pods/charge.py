@@ -1,7 +1,5 @@
 """Computes the resources counted for a pod during a resize, when desired, allocated and actual differ (KEP-1287)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.pod import MEMORY, Pod, ResourceRequirements, maximum

@@ -16,8 +16,6 @@ without lowering the quotas of its shared containers. The removed quota returns 
 `pinfold release`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from fractions import Fraction

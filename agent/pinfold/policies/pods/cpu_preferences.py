@@ -5,8 +5,6 @@ CPUs, and then hold as long as the pod has any. The agent stores the granted one
 pod that got its CPUs from an earlier release has none, and does not move.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ CRI-O runs its hooks only when a container starts or stops, and they read the cp
 Source: CRI-O's high_performance_hooks_linux.go, and the manual of nri-plugins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.model.pod import Pod

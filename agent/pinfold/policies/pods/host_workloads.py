@@ -7,8 +7,6 @@ because no kubelet runs the pod and pinfold cannot restart it.
 A pod without a memory limit states `status.qosClass: Guaranteed`, which takes precedence over its resources.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ The preemptibility label takes precedence over the priority class. The PodGroup 
 Source: KAI-Scheduler 0.18, pod grouper.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

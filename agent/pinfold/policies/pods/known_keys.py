@@ -1,7 +1,5 @@
 """The keys of labels and annotations that pinfold reads or writes, and which of them a user has meant by a similar key."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import lru_cache

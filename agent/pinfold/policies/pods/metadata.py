@@ -1,7 +1,5 @@
 """The labels and annotations that the agent reads. It keeps no others, because they can be megabytes per pod."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

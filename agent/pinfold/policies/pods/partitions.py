@@ -9,10 +9,7 @@ Source: openshift/enhancements, workload-partitioning.
 The annotation is `target.workload.openshift.io/<partition>`. It also counts if the agent has never read its Node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from pinfold.model.pod import Pod
 
@@ -20,7 +17,7 @@ PARTITION_ANNOTATION = "target.workload.openshift.io/"  # followed by the partit
 _RESOURCE = ".workload.openshift.io/cores"
 
 # The names of a node's partitions. None if any may exist: the Node has never been read, or only root writes the pods.
-Partitions: TypeAlias = frozenset[str] | None
+type Partitions = frozenset[str] | None
 
 
 def is_partitioned(pod: Pod, partitions: Partitions = None) -> bool:

@@ -1,7 +1,5 @@
 """The shell commands with which messages tell an administrator to change a pin, or to restart its workload."""
 
-from __future__ import annotations
-
 import shlex
 
 from pinfold.model.pod import Pod

@@ -3,8 +3,6 @@
 Source: kubernetes pkg/apis/core/v1/helper/qos, KEP-2837 (pod-level resources), KEP-5526 (their resource managers).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pinfold.model.pod import CPU, MEMORY, Container, Pod, QOSClass, ResourceList, ResourceRequirements, add

@@ -1,7 +1,5 @@
 """The replicas of a workload: which pods they are, whether all are up, and whose turn it is to be evicted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

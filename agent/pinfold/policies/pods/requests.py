@@ -9,8 +9,6 @@ That aggregation takes the largest size per container. `held_requests` also has 
 `pinfold.policies.pods.charge` has both for the node's own records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ That needs the runtime's own validator (containerd 2.2, CRI-O 1.34), and an anno
 Source: containerd/nri, plugins/default-validator.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """What each pod source knows, so that callers need not compare source names. The sources are in `pinfold.pods.sources`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -5,8 +5,6 @@ validatePodResources, ValidatePodResize). Field paths are more precise than upst
 resource, and the container that exceeds a pod-level limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Finds what draws a running container's CPUs to some NUMA nodes: its devices, and its pinned memory."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, replace
 

@@ -10,8 +10,6 @@ infeasible (`OverQueue`), and is applied once the queue has room.
 Source: kubelet allocation/allocation_manager.go (sortPendingResizes too) and pod_resizes_admit_handler.go of 1.36.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

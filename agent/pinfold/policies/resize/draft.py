@@ -1,7 +1,5 @@
 """The working state of one resize attempt: the pod's uncommitted allocation and its merged topology hints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Decides whether a waiting resize could ever complete, by a trial on a node without other pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.accelerators import is_accelerator

@@ -15,8 +15,6 @@ The resize that is planned for the static kubelet of 1.38 (KEP-5554) cannot chan
 switch between shared and exclusive CPUs, and rejects an increase that would have to wait. None of that applies here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 An init container reuses the allocations of the containers that do not run beside it, and takes only the rest from the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -21,7 +19,7 @@ from pinfold.policies.rejection import TopologyAffinityError
 from pinfold.policies.resize.draft import ResizeDraft
 from pinfold.policies.topologymanager.hints import Hint
 
-_Align = Callable[[Container], Hint]
+type _Align = Callable[[Container], Hint]
 
 
 def release_init_memory(draft: ResizeDraft) -> None:

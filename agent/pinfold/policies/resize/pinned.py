@@ -11,8 +11,6 @@ A shrinking container keeps the CPUs beside its GPUs and pinned memory, then the
 allocation. Unpinned pages on a NUMA node that it leaves become remote.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -55,7 +53,7 @@ from pinfold.policies.resize.pod_level import resize_pod_level
 from pinfold.policies.topologymanager.hints import Hint
 from pinfold.policies.topologymanager.options import TopologyScope
 
-_NewDraft = Callable[[Managers, Grants], ResizeDraft]
+type _NewDraft = Callable[[Managers, Grants], ResizeDraft]
 
 
 class ResizeRejectionError(RejectionError):
@@ -144,7 +142,7 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
     def resize_again(managers: Managers, grants: Grants) -> PinnedResize | None:
         try:
             return _try_resize(managers, grants, pod, new_draft)
-        except (RejectionError, NotEnoughCPUs):
+        except RejectionError, NotEnoughCPUs:
             return None
 
     draft = new_draft(managers, grants)

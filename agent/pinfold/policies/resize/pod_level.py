@@ -4,8 +4,6 @@ A container that keeps its size keeps its exclusive CPUs, but the pod shared poo
 containers of a pod with devices, the pod can exchange CPUs with the node, even with an unchanged total.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -100,7 +98,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
         draft.cpus = _assign_cpus_to_containers(draft, without_key(slices, POD_SHARED_POOL))
     try:
         _resize_container_cpusets(draft)
-    except (SMTAlignmentError, NotEnoughCPUs):  # as at admission, only the pod's own CPUs must be whole cores
+    except SMTAlignmentError, NotEnoughCPUs:  # as at admission, only the pod's own CPUs must be whole cores
         relaxed = replace(draft, managers=without_whole_cores(draft.managers))
         _resize_container_cpusets(relaxed)
         draft.cpus = relaxed.cpus

@@ -1,7 +1,5 @@
 """The agent's pods in the form in which an accountant inside the agent checks their resizes (`queues.enabled`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from pinfold.model.pod import Pod

@@ -4,8 +4,6 @@ The shortfall is computed after the rejection, from the same inputs as the decis
 memory are free, but on different NUMA nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from pinfold.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of

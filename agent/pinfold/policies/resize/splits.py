@@ -4,8 +4,6 @@ A container grows from 4 to 6 CPUs, and its NUMA node has one free. Under `best-
 The policy allows that, so the pod has no mark, but a replacement could be whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

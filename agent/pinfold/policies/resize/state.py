@@ -5,8 +5,6 @@ A resize is requested, and then either withdrawn, or decided and applied. Every 
 conditions are the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-1287).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ both free and allocated ones.
 Source: kubelet cm/devicemanager/topology_hints.go, GetTopologyHints and generateDeviceTopologyHints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations

@@ -1,7 +1,5 @@
 """NUMA distances, for prefer-closest-numa-nodes (kubelet cm/topologymanager, NUMADistances)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

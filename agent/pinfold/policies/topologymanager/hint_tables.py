@@ -4,14 +4,11 @@ A table is one large integer with a byte for each set: byte i is 1 if set i is a
 node if bit k of i is set, so the sets are ordered by mask value, with or without gaps in the node ids.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, reduce
 from operator import or_
-from typing import TypeAlias
 
 from pinfold.model.cpuset import NodeMask, bits, node_ids
 from pinfold.policies.topologymanager.distances import NUMADistances, fittest
@@ -19,7 +16,7 @@ from pinfold.policies.topologymanager.hints import CapacityHints, Hint, MergeHin
 
 TABLE_NODES = 8  # 256 sets: microseconds per resource; packing is faster above this
 MOST_TABLE_NODES = 12  # 4096 sets: a few milliseconds; used if packing cannot prove its result
-Table: TypeAlias = int
+type Table = int
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,11 +5,8 @@ The kubelet checks all 2^n - 1 sets of NUMA nodes, and lists a hint for each set
 `CapacityHints` stores only those amounts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeAlias
 
 from pinfold.model.cpuset import NodeMask, bits
 
@@ -98,11 +95,11 @@ class SearchResult:
 
 
 # A provider's hints for one resource: None = no preference; an empty tuple = no placement is possible.
-ResourceHints: TypeAlias = tuple[Hint, ...] | CapacityHints | None
+type ResourceHints = tuple[Hint, ...] | CapacityHints | None
 
 
 # resource -> hints; None or an empty mapping means that the provider has no preference.
-ProviderHints: TypeAlias = Mapping[str, ResourceHints] | None
+type ProviderHints = Mapping[str, ResourceHints] | None
 
 
 def renumber(mask: NodeMask, new_ids: Mapping[int, int]) -> NodeMask:

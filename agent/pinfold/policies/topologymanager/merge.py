@@ -7,8 +7,6 @@ the policy `none` admits it. With `best-effort`, hugepages also draw the CPUs of
 Source: kubelet cm/topologymanager, policies and HintMerger.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations

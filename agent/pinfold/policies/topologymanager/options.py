@@ -1,7 +1,5 @@
 """The topology manager's policy, scope and options, validated as the kubelet does (cm/topologymanager, NewManager)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -9,15 +9,12 @@ The result is exact unless the search budget runs out, in which case it is marke
 `closest` finds the one whose nodes are closest together (prefer-closest-numa-nodes).
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise, product
 from operator import add, mul, sub
-from typing import TypeAlias
 
 from pinfold.model.cpuset import NodeMask, node_ids
 from pinfold.policies.topologymanager.distances import NUMADistances, nearest
@@ -27,7 +24,7 @@ BUDGET_STEPS = 10_000  # a step is one or two microseconds of Python
 BEAMS = (8, 64)  # the beam widths to try: how many assignments of excluded nodes are tracked at once
 MOST_KINDS = 5  # the maximum number of equidistant node groups (usually sockets) for which the exact bound is computed
 _WEIGHT_SCALE = 1 << 64  # the scale of the integer weights; far larger than any machine's memory size in bytes
-Room: TypeAlias = tuple[int, ...]  # the remaining slack for each requirement
+type Room = tuple[int, ...]  # the remaining slack for each requirement
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +163,7 @@ class Packing:
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
         for sums, stuck in self._cumulative_capacity_loss:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
-                loads = [tuple(map(sub, sums[rank + 1], sums[rank])) for rank in outside]
+                loads = [tuple(map(sub, sums[rank + 1], sums[rank], strict=True)) for rank in outside]
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
 
     def charge(self, index: int, rooms: Rooms) -> Rooms:
@@ -176,7 +173,12 @@ class Packing:
         """
         ways = self._charges[index]
         self.budget.spend(len(rooms.each) * len(ways) + 1)
-        left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
+        left = {
+            rest
+            for room in rooms.each
+            for way in ways
+            if min(rest := tuple(map(sub, room, way, strict=True)), default=0) >= 0
+        }
         if len(left) <= self._beam:
             return Rooms(list(left), rooms.complete)
         best = _drop_dominated_search_states(
@@ -211,7 +213,7 @@ class Packing:
         self.budget.spend(1)
         return any(
             _has_enough_spare_capacity(
-                room, tuple(map(sub, sums[undecided_count], sums[undecided_count - exclude_count]))
+                room, tuple(map(sub, sums[undecided_count], sums[undecided_count - exclude_count], strict=True))
             )
             for sums, stuck in self._cumulative_capacity_loss
             if stuck[undecided_count] == stuck[undecided_count - exclude_count]
@@ -231,7 +233,7 @@ class Packing:
             for node, ways in zip(self.ids, self._charges, strict=True):
                 free = bool(ways) and not any(ways[0])
                 if not free and node in slack.costs:
-                    total[span] = map(add, total[span], slack.costs[node])
+                    total[span] = map(add, total[span], slack.costs[node], strict=True)
                 sums.append(tuple(total))
                 stuck.append(stuck[-1] + (not free and node not in slack.costs))
             result.append((sums, stuck))
@@ -251,7 +253,7 @@ class Packing:
             if drops >= len(cheapest[index]):
                 return Rooms([])
             least = cheapest[index][drops]
-            each = [room for room in each if sum(map(mul, weights, room)) >= least]
+            each = [room for room in each if sum(map(mul, weights, room, strict=True)) >= least]
         if not each and not rooms.complete and not self.doubtful:
             self.doubtful = not self._exceeds_total_spare_capacity(index, drops, kept)
         return Rooms(each, rooms.complete)
@@ -262,7 +264,7 @@ class Packing:
         self.budget.spend(len(out))
         return any(
             sum(costs[rank] for rank in out) + cheapest[undecided_count][exclude_count]
-            > sum(map(mul, weights, self.room))
+            > sum(map(mul, weights, self.room, strict=True))
             for weights, costs, cheapest in self._pruning_bounds
         )
 
@@ -286,7 +288,9 @@ class Packing:
             weights = tuple(
                 _WEIGHT_SCALE // max(limit, 1) if need in chosen else 0 for need, limit in enumerate(self.room)
             )
-            costs = [min((sum(map(mul, weights, way)) for way in ways), default=0) for ways in self._charges]
+            costs = [
+                min((sum(map(mul, weights, way, strict=True)) for way in ways), default=0) for ways in self._charges
+            ]
             cheapest = [[0]]
             movable: list[int] = []
             for cost, ways in zip(costs, self._charges, strict=True):
@@ -304,7 +308,7 @@ def _index_ranges_by_resource(spare_capacities: Sequence[Slack]) -> list[slice]:
 
 
 def _has_enough_spare_capacity(spare_capacity: Room, capacity_loss: Room) -> bool:
-    return min(map(sub, spare_capacity, capacity_loss), default=0) >= 0
+    return min(map(sub, spare_capacity, capacity_loss, strict=True), default=0) >= 0
 
 
 def _drop_dominated_search_states(search_states: list[Room], budget: Budget) -> list[Room]:

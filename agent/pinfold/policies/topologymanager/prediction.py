@@ -4,8 +4,6 @@ A pod's author can write the annotation too, so it must decide nothing else.
 Source: KAI-Scheduler, NUMAZonePlacement and pkg/scheduler/plugins/numa.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -15,7 +13,7 @@ from pinfold.model.cpuset import NodeMask, bits, node_mask
 from pinfold.model.pod import CPU, MEMORY, PREDICTED_PLACEMENT, Pod
 from pinfold.model.quantity import Quantity
 
-PredictedAmounts = dict[int, dict[str, int]]  # the CPUs and bytes of memory, by NUMA node
+type PredictedAmounts = dict[int, dict[str, int]]  # the CPUs and bytes of memory, by NUMA node
 _ZONE = re.compile(r"node-(0|[1-9][0-9]{0,3})")
 _MAX_LENGTH = 16384  # 256 characters for each of 64 NUMA nodes
 
@@ -36,7 +34,7 @@ def parse_prediction(pod: Pod, numa_nodes: NodeMask = -1) -> PredictedAmounts:
             if min(amounts.values(), default=0) < 0:
                 return {}
             predicted[int(zone[1])] = {name: amounts[name] for name in (CPU, MEMORY) if name in amounts}
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError, BadInputError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError, BadInputError:
         return {}
     return predicted
 

@@ -3,8 +3,6 @@
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, GetTopologyHints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 

@@ -13,8 +13,6 @@ Predictions of the kubelet's choice of devices assume a kubelet without this opt
 Source: KEP-6007; kubelet cm/topologymanager, score.go and policy.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -29,7 +27,7 @@ class Utilization(NamedTuple):
     free: int
 
 
-Utilizations = Mapping[str, Mapping[int, Utilization]]  # by resource and NUMA node
+type Utilizations = Mapping[str, Mapping[int, Utilization]]  # by resource and NUMA node
 
 
 def rank_by_strategy(policy: TopologyPolicy, utilizations: Utilizations, nodes: NodeMask) -> int:

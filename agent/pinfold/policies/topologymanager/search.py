@@ -7,12 +7,9 @@ search is repeated with tables if the machine has at most MOST_TABLE_NODES nodes
 `MergeHints` per resource.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from typing import TypeAlias
 
 from pinfold.model.cpuset import NodeMask, bits
 from pinfold.policies.topologymanager import hint_tables
@@ -190,7 +187,7 @@ def _compute_spare_capacity(families: Iterable[CapacityHints], nodes: NodeMask, 
 
 
 # (the intersection of the explicitly listed masks, the indices of the other resources' capacity-based hints)
-_Combination: TypeAlias = tuple[NodeMask, tuple[int, ...]]
+type _Combination = tuple[NodeMask, tuple[int, ...]]
 
 
 def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> SearchResult:

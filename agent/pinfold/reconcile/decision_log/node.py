@@ -1,10 +1,8 @@
 """Decodes the machine and the settings that records.py encodes, and encodes a node as the kubelet's records have it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from pinfold.model.cpuset import CPUSet, node_ids
 from pinfold.model.state import Blocks, Grants
@@ -104,7 +102,7 @@ def _encode_memory_blocks(blocks: Blocks) -> list[list[Any]]:
     return [[block.type, block.size, list(node_ids(block.nodes))] for block in blocks]
 
 
-JSONObject: TypeAlias = Mapping[str, Any]
+type JSONObject = Mapping[str, Any]
 
 
 def decode_machine(record: JSONObject) -> Machine:

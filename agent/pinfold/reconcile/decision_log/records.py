@@ -1,7 +1,5 @@
 """Encodes a node's machine, settings, devices and free hugepages, for the decision log, `pinfold explain` and the annotations."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import Counter

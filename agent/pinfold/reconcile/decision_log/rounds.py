@@ -4,8 +4,6 @@ The first record of a file has the whole node. Each later one `follows` its pred
 so its size depends on the decisions and not on the node. The desired pods that the round could skip are omitted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

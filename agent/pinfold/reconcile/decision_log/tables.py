@@ -7,11 +7,9 @@ that select CPUs. A message is omitted. A hash, a container's ID or an error mat
 Pod records and allocations have the form of the state file, so a new schema of that file needs a new one of the log too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from pinfold.checkpoints.formats import state as state_format
 from pinfold.model.derived import find_changed_keys
@@ -25,7 +23,7 @@ from pinfold.reconcile.observation import RejectedPod, WaitDetail
 from pinfold.support.parsing.fields import Field
 from pinfold.support.parsing.json_text import JSONText, compact, encode_object
 
-Tables: TypeAlias = Mapping[str, Mapping[str, Any]]  # the table's name -> key -> value
+type Tables = Mapping[str, Mapping[str, Any]]  # the table's name -> key -> value
 
 SAME, OTHER = "same", "other"
 

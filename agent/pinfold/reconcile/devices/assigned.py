@@ -5,8 +5,6 @@ waits briefly in the shared pool until its devices are known. If they become kno
 A pod whose devices stay unknown is reported too, because nothing shows that it is aligned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import reduce

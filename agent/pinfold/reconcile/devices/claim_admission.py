@@ -8,8 +8,6 @@ device plugin takes precedence over a claimed one. Aligned pods use other NUMA n
 which can change which later pod finds no room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
@@ -32,7 +30,7 @@ from pinfold.reconcile.devices.assigned import (
 )
 from pinfold.reconcile.devices.claimed import group_by_container
 
-Admit = Callable[[PodDevices | None], AdmissionResult]
+type Admit = Callable[[PodDevices | None], AdmissionResult]
 _STAND_IN = "room-for-claims"  # an imaginary device, which steers a container that has no devices
 
 

@@ -4,8 +4,6 @@ A device counts for the containers that name its claim. If no container names a 
 for all sidecars and app containers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A rejected pod is retried when resources are released, or when the pod or the configuration changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ that instance has started with the container's present CPUs. A container that al
 agent had a record of its pod, also counts with its present CPUs.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.derived import without_key

@@ -11,8 +11,6 @@ A node's last pod can keep its CPUs if it is deleted while the agent or the kube
 server confirms the deletion, or the next pod arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Gives a new allocation to each pod that has lost its CPUs or NUMA nodes, as after a reboot."""
 
-from __future__ import annotations
-
 from pinfold.checkpoints.repair.apply import find_losses
 from pinfold.checkpoints.repair.replacement import needs_new_allocation, replace_allocations
 from pinfold.policies.grants import (

@@ -1,7 +1,5 @@
 """The working state of one reconciliation, which every step reads and changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -52,9 +50,9 @@ from pinfold.reconcile.observation import (
     RejectedPod,
 )
 
-Handlers = Sequence[AdmissionHandler["Reconciliation"]]
+type Handlers = Sequence[AdmissionHandler[Reconciliation]]
 # searches for the hint of a rejection, given the pod and its source; returns None if it does not
-Adviser = Callable[["Reconciliation", Pod, str, AdmissionResult], AdmissionResult | None]
+type Adviser = Callable[[Reconciliation, Pod, str, AdmissionResult], AdmissionResult | None]
 
 
 @dataclass(slots=True)

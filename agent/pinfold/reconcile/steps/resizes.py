@@ -1,7 +1,5 @@
 """Tries the waiting resizes, and adjusts each allocation to the size that a kubelet has granted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

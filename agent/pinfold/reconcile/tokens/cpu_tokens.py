@@ -15,8 +15,6 @@ A ResourceQuota ignores the tokens unless it names their resource.
 The CPUs of a terminating pod count as free, so a new pod may have to wait for them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -10,8 +10,6 @@ Neither they nor devices without a NUMA node affect the allocation.
 Source: kubelet cm/devicemanager, generateDeviceTopologyHints and devicesToAllocate.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -51,7 +49,7 @@ from pinfold.reconcile.devices.claim_admission import admit_without_claims
 from pinfold.reconcile.tokens.cpu_tokens import count_free_tokens
 
 _MAX_CHOICES = 64  # bounds the trial admissions of one pod; the choices on the fewest NUMA nodes come first
-_Assignment = Mapping[str, DeviceNodes]  # by sidecar and app container, without the tokens
+type _Assignment = Mapping[str, DeviceNodes]  # by sidecar and app container, without the tokens
 
 
 @dataclass(frozen=True, slots=True)

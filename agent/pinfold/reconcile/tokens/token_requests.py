@@ -6,8 +6,6 @@ without requests gets them even if it becomes Burstable. A pod with an ignored r
 device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Maps each CPU to its owner for the topology diagram: reserved, shared pool, a container, a pod shared pool, or a resize."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.explain.rules.sharing_reasons import SharingReason

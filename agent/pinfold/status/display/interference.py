@@ -1,7 +1,5 @@
 """Formats CPU interference measurements as text for `pinfold status`, the status page and `pinfold explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 

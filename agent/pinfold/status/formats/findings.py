@@ -1,7 +1,5 @@
 """Encodes a pod's findings for the status and the node service."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from pinfold.explain.rules.findings import Finding, FindingKind, Findings

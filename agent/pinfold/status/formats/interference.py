@@ -1,7 +1,5 @@
 """Encodes CPU interference measurements for `pinfold status` and `pinfold explain`."""
 
-from __future__ import annotations
-
 from typing import Literal, cast
 
 from pinfold.enforcement.rules.interference import InterferenceReading

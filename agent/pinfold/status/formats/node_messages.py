@@ -1,7 +1,5 @@
 """Encodes the node's state as messages of the node gRPC service (agent/pinfold/proto/node_v1.proto)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

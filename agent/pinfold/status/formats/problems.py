@@ -1,7 +1,5 @@
 """The problems in the JSON of `pinfold status`."""
 
-from __future__ import annotations
-
 from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.status_keys import PodIdentity, ProblemEntry, ProblemFields, Status
 

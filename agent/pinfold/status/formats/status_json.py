@@ -1,7 +1,5 @@
 """Builds the JSON output of `pinfold status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from pinfold.enforcement.rules.interference import NodeInterference

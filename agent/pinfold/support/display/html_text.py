@@ -1,7 +1,5 @@
 """Escapes untrusted text, such as pod names, for HTML and URLs."""
 
-from __future__ import annotations
-
 from html import escape
 
 from pinfold.model.text.safe_text import visible

@@ -15,8 +15,6 @@ prettytable 3 takes 40 ms and tabulate 0.10 takes 75 ms, compared with 7 ms for 
 shortening of names, would still be needed here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

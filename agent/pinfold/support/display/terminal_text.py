@@ -7,8 +7,6 @@ printed as it is. As with MarkupSafe, `+` escapes the plain operand and keeps th
 '\\x1b[1mpod\\x1b[0m a\\\\nb'
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Self

@@ -1,7 +1,5 @@
 """Connection settings for a kubelet or an API server: address, TLS, proxy and credentials, handled as kubectl does."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A one-off list of the active pods in the API server, as JSON objects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.model.token_resource import CPU_TOKENS

@@ -4,8 +4,6 @@ It uses urllib3 directly, which takes 8 MiB of memory instead of the 86 MiB of t
 A connection is reused until the server closes it or a certificate changes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json
@@ -184,7 +182,7 @@ class HTTPClient:
         limit: int,
         idle_timeout_seconds: float,
         on_open: Callable[[], None],
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         """Yield the lines of a streaming response as they arrive, until the server closes the stream.
 
         limit: the maximum length of a line, in bytes.

@@ -5,8 +5,6 @@ until they expire or the server rejects them, as in client-go (plugin/pkg/client
 secrets.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

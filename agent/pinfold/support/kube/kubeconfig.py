@@ -7,8 +7,6 @@ contains a slash, are relative to the kubeconfig. Source: k8s.io/client-go/tools
 supported.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator, Mapping

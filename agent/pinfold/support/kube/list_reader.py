@@ -1,10 +1,7 @@
 """Splits a JSON list response into its items as it arrives, so that only one item is in memory at a time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator, Mapping
-from typing import TypeVar
 
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.objects import LARGE_BYTES, MAX_OBJECT_BYTES, WRONG_SERVER_HINT, decode_json, room_to_decode
@@ -25,7 +22,6 @@ _BALANCED = re.compile(_balanced(6))  # `_find_end` counts deeper levels itself
 _SCALAR = re.compile(rb'%s|[^"\[\]{},:\s]++' % STRING)
 _SPACE = re.compile(rb"[ \t\r\n]*+")
 _FIRST_KEY_BYTES = len(b'{"metadata":')
-_T = TypeVar("_T")
 
 
 class ListReader:
@@ -42,7 +38,7 @@ class ListReader:
         self._buffer = bytearray()  # the bytes that have been read but not consumed
         self.envelope: Mapping[str, object] = {}  # the list without its items; set when `items` ends
 
-    def items(self, decode: Callable[[bytes], _T]) -> Generator[_T, None, None]:
+    def items[T](self, decode: Callable[[bytes], T]) -> Generator[T]:
         """Yield the result of `decode` for the text of each item. The caller must close the generator.
 
         decode: raises AccessError unless the text is one JSON value. It is also called with guesses.
@@ -68,7 +64,7 @@ class ListReader:
             raise self._not_a_list()
         self.envelope = found
 
-    def _array_elements(self, decode: Callable[[bytes], _T]) -> Generator[_T, None, None]:
+    def _array_elements[T](self, decode: Callable[[bytes], T]) -> Generator[T]:
         self._take_one_of(b"[")
         if self._peek() == b"]":
             self._take_one_of(b"]")
@@ -83,7 +79,7 @@ class ListReader:
             if self._take_one_of(b",]") == b"]":
                 return
 
-    def _take_guessed_item(self, decode: Callable[[bytes], _T]) -> list[_T]:
+    def _take_guessed_item[T](self, decode: Callable[[bytes], T]) -> list[T]:
         """Consume and return the next item if it ends where the same first key follows a comma. Otherwise return nothing.
 
         This is how Go writes a list, and a search is much faster than `_find_end`. A wrong guess is not valid JSON.

@@ -15,8 +15,6 @@ the receiver has every change up to the moment at which the sync began. It follo
   version, or when the server ends it with nothing left to send. If neither happens, the objects are listed again.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time
@@ -48,7 +46,7 @@ BOOKMARK = "BOOKMARK"
 _log = logging.getLogger("pinfold")
 _KINDS = ("ADDED", "MODIFIED", "DELETED", BOOKMARK)
 
-Object = Mapping[str, object]
+type Object = Mapping[str, object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,9 +271,7 @@ class ListWatch:
         self._version = versions[-1]
         self._record_sync(began)
 
-    def _iter_listed_objects(
-        self, versions: list[str], *, first_page_only: bool = False
-    ) -> Generator[object, None, None]:
+    def _iter_listed_objects(self, versions: list[str], *, first_page_only: bool = False) -> Generator[object]:
         """Yield the objects of all pages, and append the resourceVersion of each page to `versions`.
 
         first_page_only: raise _MorePagesError instead of reading a second page.
@@ -307,7 +303,7 @@ class ListWatch:
             raise AccessError(f"{self._where}: the list has no resourceVersion")
         return more, version
 
-    def _apply_events(self, seconds: float, late_seconds: float) -> Generator[str, None, None]:
+    def _apply_events(self, seconds: float, late_seconds: float) -> Generator[str]:
         """Run one watch, and yield the type of each event after it has been applied.
 
         seconds: the timeout that the server is asked for.

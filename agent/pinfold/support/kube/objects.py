@@ -1,7 +1,5 @@
 """Decodes the JSON of Kubernetes objects in server responses."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """A one-off paginated list of API objects. To follow their changes, use `list_watch`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -13,7 +11,7 @@ from pinfold.support.parsing.pagination import read_pages
 MAX_LIST = 64 << 20
 
 
-Object = Mapping[str, Any]
+type Object = Mapping[str, Any]
 _PAGE = 250
 
 

@@ -1,7 +1,5 @@
 """Runs a `ListWatch` in its own thread for a server that must know whether its view of the cluster is current."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

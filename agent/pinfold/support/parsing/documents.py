@@ -7,15 +7,12 @@ A duplicate key is an error, because one of the values would be lost silently. S
 in indentation (`pinfold.support.parsing.invisible`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from math import isfinite
-from typing import TypeAlias
 
 import yaml
 
@@ -34,7 +31,7 @@ MAX_DEPTH = 60  # core/v1 needs about 15
 MAX_NODES = 100_000  # values per document, after expanding YAML aliases
 MAX_NUMBER = 64  # characters; a longer number is parsed as a string
 
-Value: TypeAlias = bool | int | float | str | Sequence["Value"] | Mapping[str, "Value"] | None
+type Value = bool | int | float | str | Sequence[Value] | Mapping[str, Value] | None
 
 _LINE_BREAKS = "\n\r\x85\u2028\u2029"  # the line breaks of YAML 1.1
 # a document marker; YAML allows no other line to start like this

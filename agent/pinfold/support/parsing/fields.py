@@ -5,16 +5,11 @@ files are stricter: `[name]` requires the field, and `only` rejects unknown fiel
 notation: spec.containers[0].resources.requests[cpu].
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
-from typing import TypeVar
 
 from pinfold.errors import BadInputError
 from pinfold.model.text.safe_text import visible
-
-T = TypeVar("T")
 
 _TYPE_NAMES = (
     (bool, "a boolean"),
@@ -152,11 +147,11 @@ class Field:
             raise self._make_wrong_type_error("a boolean")
         return self.value
 
-    def mapping(self, decode: Callable[[object, str], T]) -> dict[str, T]:
+    def mapping[T](self, decode: Callable[[object, str], T]) -> dict[str, T]:
         """Return the value as a dict, calling `decode(value, path)` on each entry."""
         return {key: decode(each.value, each.path) for key, each in self.entries()}
 
-    def decoded(self, decode: Callable[[object, str], T]) -> T:
+    def decoded[T](self, decode: Callable[[object, str], T]) -> T:
         """Decode this field by calling `decode(value, path)`."""
         return decode(self.value, self.path)
 
@@ -184,14 +179,14 @@ def integer(value: object, path: str, low: int = 0) -> int:
     return Field(value, path).count(low)
 
 
-def mapping(value: object, path: str, decode: Callable[[object, str], T]) -> dict[str, T]:
+def mapping[T](value: object, path: str, decode: Callable[[object, str], T]) -> dict[str, T]:
     """Return a required map, calling `decode(value, path)` on each entry. Raises FieldError if it is invalid."""
     if value is None:
         raise FieldError(path, "must be an object, not null")
     return Field(value, path).mapping(decode)
 
 
-def numbered(value: object, path: str, decode: Callable[[object, str], T]) -> dict[int, T]:
+def numbered[T](value: object, path: str, decode: Callable[[object, str], T]) -> dict[int, T]:
     """Decode a map keyed by NUMA node ID, converting the keys to integers. Raises FieldError if it is invalid."""
     found = mapping(value, path, decode)
     for key in found:

@@ -1,7 +1,5 @@
 """Parses Go duration strings ("1h30m"), as used in Kubernetes and KAI-Scheduler objects."""
 
-from __future__ import annotations
-
 import re
 
 _UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}

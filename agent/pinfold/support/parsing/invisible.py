@@ -5,8 +5,6 @@ no-break space before `limits:` creates a different key at a different depth, wi
 in values, comments and block scalars.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

@@ -1,7 +1,5 @@
 """Works on JSON as text: assembles it from cached, pre-encoded parts, and measures it before it is decoded."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

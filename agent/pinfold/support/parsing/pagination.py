@@ -1,11 +1,9 @@
 """Follows the `continue` tokens of a Kubernetes list, for clients that read each page as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-Page = Mapping[str, Any]
+type Page = Mapping[str, Any]
 
 
 def read_pages(get: Callable[[Mapping[str, str]], Page], query: Mapping[str, str]) -> Iterator[Page]:

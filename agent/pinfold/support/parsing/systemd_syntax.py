@@ -3,8 +3,6 @@
 Sources: systemd.syntax(7), and `EnvironmentFile=` in systemd.exec(5).
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ A timeout does not cancel the call, so the call may still take effect. After a w
 collect the result later from the `BackgroundCall`, or check the value and retry in `on_late_completion`.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time
@@ -16,9 +14,8 @@ from concurrent import futures
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
-_T = TypeVar("_T")
 _WAIT_SECONDS = 2.0
 # shorter timeout while another call is blocked: calls that block together must not each take the full timeout
 _SHORT_WAIT_SECONDS = 0.2
@@ -27,14 +24,14 @@ _FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002
 _MOST = 16
 
 
-class BackgroundCall(Generic[_T]):
+class BackgroundCall[T]:
     """A call that runs in a background thread."""
 
-    def __init__(self, name: str, function: Callable[[], _T]) -> None:
+    def __init__(self, name: str, function: Callable[[], T]) -> None:
         self.name = name
         self.function = function
         self.began = time.monotonic()
-        self.result: Future[_T] = Future()
+        self.result: Future[T] = Future()
         self.late = False
 
     @property
@@ -75,14 +72,14 @@ class BoundedCalls:
         with self._lock:
             return [call.name for call in self._calls if call.late]
 
-    def run(self, name: str, function: Callable[[], _T]) -> _T:
+    def run[T](self, name: str, function: Callable[[], T]) -> T:
         """Call `function` in a background thread and return its result.
 
         Raises TimeoutError (an OSError) if this call, or an earlier one with the same name, is blocked.
         """
         return self.wait(self.start_call(name, function))
 
-    def start_call(self, name: str, function: Callable[[], _T], *, may_overlap: bool = False) -> BackgroundCall[_T]:
+    def start_call[T](self, name: str, function: Callable[[], T], *, may_overlap: bool = False) -> BackgroundCall[T]:
         """Start a call; collect its result with `wait`.
 
         Raises TimeoutError if a call with this name is still in progress, or if the limit of concurrent calls is reached.
@@ -107,7 +104,7 @@ class BoundedCalls:
         work.put(partial(self._execute, call, work))
         return call
 
-    def wait(self, call: BackgroundCall[_T]) -> _T:
+    def wait[T](self, call: BackgroundCall[T]) -> T:
         """Return the result of a call, or raise TimeoutError. May be called again after a timeout."""
         try:
             # raises only if there is no result yet

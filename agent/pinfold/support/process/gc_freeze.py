@@ -5,8 +5,6 @@ served. The accountant's state has no reference cycles, so it can be frozen (`gc
 counting.
 """
 
-from __future__ import annotations
-
 import gc
 from itertools import starmap
 

@@ -4,8 +4,6 @@ Every pod and container has a cgroup with a unique name. Interning these names d
 (0.9 MiB), and Python 3.12.1 never frees an interned string.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Postpones the signals that would end a command, so that the command can first finish or undo its change."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

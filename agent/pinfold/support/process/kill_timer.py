@@ -3,8 +3,6 @@
 It does not work for process 1 of a PID namespace. Python has no binding for timer_create(2).
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 import os

@@ -3,8 +3,6 @@
 Error hints depend on this, because advice about systemd does not apply in a pod.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ Without a request the pod has the lowest weight, and it hardly runs on a busy no
 that runs, and it imports nothing else.
 """
 
-from __future__ import annotations
-
 import os
 
 _WEIGHTS = (("cpu.shares", 1024), ("cpu.weight", 39))  # what the kubelet sets for one CPU, on cgroup v1 and v2
@@ -66,5 +64,5 @@ def _raise_weight(cgroup: str) -> None:
                 if int(file.read(32)) < weight:
                     file.seek(0)
                     file.write(b"%d\n" % weight)
-        except (OSError, ValueError):  # the file of the other cgroup version, or no permission
+        except OSError, ValueError:  # the file of the other cgroup version, or no permission
             continue

@@ -3,8 +3,6 @@
 Source: the kernel's Documentation/networking/proc_net_tcp.rst.
 """
 
-from __future__ import annotations
-
 import pwd
 import select
 import socket

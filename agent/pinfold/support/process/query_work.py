@@ -4,8 +4,6 @@ A server runs each query in `working_for`. The query's searches are pure, so the
 `Managers.before_trial`. Outside `working_for`, as in the reconcile loop, that function does nothing.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Sends readiness, reload, status and watchdog notifications to systemd through NOTIFY_SOCKET (sd_notify(3))."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """Handles signals without delay, including one that arrives just before the main thread blocks."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

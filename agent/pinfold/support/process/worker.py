@@ -1,7 +1,5 @@
 """Background threads that are restarted or retried after a failure, with exponential backoff."""
 
-from __future__ import annotations
-
 import logging
 import random
 import threading

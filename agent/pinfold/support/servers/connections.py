@@ -4,8 +4,6 @@ Each client connection takes a descriptor, and a process with none left cannot w
 hard limit is too low, every connection limit except the control socket's is reduced by the same factor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction

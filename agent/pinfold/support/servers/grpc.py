@@ -7,11 +7,8 @@ Idle connections are closed after two minutes. Even if they are in use, PodResou
 and the accountant's after one. Clients reconnect transparently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import grpc.aio
 
@@ -34,7 +31,7 @@ TOO_MANY_UNREAD = (
     "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `UnreadResponseLimiter.try_reserve` returns False
 )
 
-Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
+type Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)

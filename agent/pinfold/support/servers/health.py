@@ -1,7 +1,5 @@
 """Named liveness and readiness checks of the agent, and the health of its pod sources."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -26,7 +24,7 @@ class SourceHealth:
     age_seconds: float | None  # seconds since the last contact; None if there was none
 
 
-Probe = Callable[[], HealthCheckResult]
+type Probe = Callable[[], HealthCheckResult]
 
 
 def check_workers() -> HealthCheckResult:

@@ -5,8 +5,6 @@ because two packets would be delayed by Nagle's algorithm and delayed acknowledg
 A connection has one request at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress

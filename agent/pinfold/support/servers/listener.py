@@ -4,8 +4,6 @@ asyncio's own server has no limit, and reports a connection only after the TLS h
 connection that has a file descriptor; other connections wait in the kernel's backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine, Sequence
@@ -55,7 +53,7 @@ class Listener:
         while len(self._connections) < self._limit:
             try:
                 client, _ = listening_socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError:  # out of descriptors or memory
                 self._loop.remove_reader(listening_socket)

@@ -1,16 +1,13 @@
 """Runs the event loop of all local servers in a background thread, without periodic wakeups."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from pinfold.support.servers.connections import ConnectionBudget
 
-T = TypeVar("T")
 # For `sys.setswitchinterval`. Scrapes and pages use the CPU for milliseconds. With Python's default, each system call of an
 # urgent thread, such as one that pins a container, could meanwhile wait 5 ms for the interpreter.
 SWITCH_SECONDS = 0.0002
@@ -39,7 +36,7 @@ class ServingLoop:
         self._loop.run_until_complete(self._loop.shutdown_default_executor())
         self._loop.close()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result, re-raising its exception."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 

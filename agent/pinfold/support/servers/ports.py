@@ -1,7 +1,5 @@
 """Binds TCP ports, and explains why one cannot be bound."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The request, response and route types of the HTTP servers, and the health check routes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
@@ -38,10 +36,10 @@ class Response:
     last: bool = False  # close the connection afterwards, so that the client may reconnect to another server
 
 
-Route = Callable[[Request], Response]
-LoopRoute = Callable[[Request], Awaitable[Response]]
+type Route = Callable[[Request], Response]
+type LoopRoute = Callable[[Request], Awaitable[Response]]
 # Checks a request before its body is read. Returns the request to handle, or a response that rejects it.
-Guard = Callable[[Request], Awaitable[Request | Response]]
+type Guard = Callable[[Request], Awaitable[Request | Response]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,6 @@ A server binds to a temporary name, and the socket is renamed once its permissio
 permissions, and the rename replaces a stale socket of a dead process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import grp
@@ -197,7 +195,7 @@ def _check_not_in_use(path: Path) -> None:
         probe.settimeout(_CONNECT_SECONDS)
         try:
             probe.connect(os.fspath(path))
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return
         except (TimeoutError, BlockingIOError) as error:  # its backlog is full, so a process is listening
             raise SocketInUseError(path, "an unresponsive process") from error

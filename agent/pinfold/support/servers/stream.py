@@ -4,8 +4,6 @@ asyncio's own TLS transport allocates 256 KiB for each connection and runs hands
 connection for each of thousands of nodes, and must stay responsive while they all reconnect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket
@@ -14,9 +12,8 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-_T = TypeVar("_T")
 _READS_BEFORE_YIELD = 4
 _WRITE_BYTES = 256 * 1024
 
@@ -96,7 +93,7 @@ class Stream:
         else:
             handshake.add_done_callback(lambda _: client.close())
 
-    async def _retry_until_ready(self, call: Callable[[], _T], *, writing: bool) -> _T:
+    async def _retry_until_ready[T](self, call: Callable[[], T], *, writing: bool) -> T:
         while True:
             try:
                 return call()

@@ -1,7 +1,5 @@
 """Starts the local servers, and starts them again if their socket file was removed or their port was in use."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Protocol

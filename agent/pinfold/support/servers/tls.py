@@ -4,8 +4,6 @@ Every new connection checks the files, so a renewed certificate is picked up wit
 example, only half of a key pair has been renewed), the previous certificate stays in effect and `reload_error` reports the error.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import ssl
@@ -21,7 +19,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_Signature = tuple[tuple[int, int, int], ...]
+type _Signature = tuple[tuple[int, int, int], ...]
 
 
 class CertificateError(AgentError):

@@ -6,8 +6,6 @@ Without systemd, a failed agent looks stopped in three cases:
 * Its first start failed on a file that the caller can read, but the agent's user cannot.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

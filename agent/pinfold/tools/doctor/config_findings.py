@@ -1,7 +1,5 @@
 """The errors, warnings and notes about a configuration. `pinfold config check` and `pinfold doctor` both show all of them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

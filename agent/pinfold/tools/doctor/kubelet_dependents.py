@@ -6,8 +6,6 @@ If several programs share a binary, the subcommand must match too.
 Whether that step has been taken is not checked. The Kubernetes Power Manager is not detected.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each check yields `CheckResult`s. `pinfold.commands.doctor` runs them and prints the results.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

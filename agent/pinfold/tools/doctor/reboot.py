@@ -1,7 +1,5 @@
 """The check of `pinfold doctor` on whether a kubelet's containers will start pinned after a reboot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pinfold.model.status_keys import NRIEntry

@@ -1,7 +1,5 @@
 """Decides whether the agent can follow resource claims (DRA), and checks that for `doctor`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The check of `pinfold doctor` that pinfold reaches the container runtime that the kubelet uses."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The check of `pinfold doctor` on whether the group of each socket can connect to it."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

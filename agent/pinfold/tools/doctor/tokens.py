@@ -3,8 +3,6 @@
 A pod gets the request from the chart's admission policy if its namespace has a label, or its author writes the request.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -12,8 +12,6 @@ If the service is installed without the Debian package on a kernel before 6.2, t
 after the agent's first start.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence

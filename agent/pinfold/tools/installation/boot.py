@@ -4,8 +4,6 @@ HAProxy counts its CPUs once, at its start, and the agent starts beside it. This
 would write, and saves the original values for it. No agent runs that early, so the state directory is not locked.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from functools import partial

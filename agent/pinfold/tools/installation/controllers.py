@@ -1,7 +1,5 @@
 """Ends the cgroup v2 controllers that systemd has enabled only for pinfold."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath

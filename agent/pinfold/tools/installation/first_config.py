@@ -3,8 +3,6 @@
 release/install.sh runs this module, and the Debian package imports it.
 """
 
-from __future__ import annotations
-
 import sys
 
 from pinfold.errors import AgentError

@@ -3,8 +3,6 @@
 release/install.sh runs this module, and the Debian package imports it. Both reload systemd afterward.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from functools import partial

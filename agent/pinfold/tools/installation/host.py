@@ -1,7 +1,5 @@
 """The host that pinfold is installed on: its files and its systemd."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

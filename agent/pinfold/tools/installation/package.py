@@ -10,8 +10,6 @@ they were edited, and drop-ins stay. /opt/pinfold/bin/pinfold becomes a link to 
 /usr/local/bin/pinfold keep working. The rest of /opt/pinfold stays until the package is removed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -4,8 +4,6 @@ No process is stopped. Everything is found by its name or its header comment, so
 is needed. A running process stays in its cgroup, which loses its limits.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@ Running workloads lose pinfold's limits at once, and leave its slices at their n
 the next reboot. Other services get all CPUs back. The offline bundle's uninstall.sh runs these steps too.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import signal

@@ -1,7 +1,5 @@
 """Reads the configuration for a removal, which must also work if the configuration is invalid."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

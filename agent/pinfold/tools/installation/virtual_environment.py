@@ -4,8 +4,6 @@ A file is deleted only if it is a link into the environment, an unchanged copy o
 pinfold's own Python distributions.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ It uses `kubectl get --raw`, which only copies the response. `kubectl get -o jso
 many times more CPU time.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import os
@@ -155,7 +153,7 @@ class Kubectl:
 
     def watch(
         self, selection: Selection, version: str, count_seconds_left: Callable[[], float]
-    ) -> Generator[tuple[bool, dict[str, Any]], None, None]:
+    ) -> Generator[tuple[bool, dict[str, Any]]]:
         """Yield whether each changed object was deleted, and the object, until the server or the time ends the watch.
 
         Raises WatchRefusedError, or another KubectlError.
@@ -258,7 +256,7 @@ def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
 
 def _stream_kubectl(
     arguments: Sequence[str], show_log: bool, count_seconds_left: Callable[[], float | None]
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield kubectl's output as it arrives. kubectl is stopped when no time is left, or the generator is closed."""
     program = shutil.which(os.environ.get("KUBECTL_PATH") or "kubectl")
     if program is None:

@@ -1,7 +1,5 @@
 """Reads what the agents have published. A topology object has tens of KiB, so only those of the shown nodes are read."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable
 from itertools import chain

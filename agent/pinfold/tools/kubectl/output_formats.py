@@ -1,7 +1,5 @@
 """The names of the output formats of `kubectl pinfold`."""
 
-from __future__ import annotations
-
 PLAIN_FORMATS = ("", "table", "wide", "json", "yaml", "name")
 TEMPLATE_FORMATS = ("jsonpath", "jsonpath-as-json", "jsonpath-file", "go-template", "go-template-file")
 COLUMNS_FORMAT = "custom-columns"

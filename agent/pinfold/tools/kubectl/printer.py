@@ -1,7 +1,5 @@
 """Prints results in kubectl's output formats. JSONPath and Go templates are evaluated by running kubectl."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

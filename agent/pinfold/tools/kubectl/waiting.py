@@ -1,7 +1,5 @@
 """Follows pods with one list and one watch, until they are pinned or that cannot be expected any more."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Iterable
 from contextlib import closing
@@ -17,7 +15,7 @@ from pinfold.tools.kubectl.rules.pinned_size import Obstacle, allow_replacements
 _PAUSE_SECONDS = 0.5  # before the next list; doubled while requests fail
 _MAX_PAUSE_SECONDS = 4.0
 
-Obstacles = dict[str, Obstacle | None]  # by pod name; None for a pod that is pinned
+type Obstacles = dict[str, Obstacle | None]  # by pod name; None for a pod that is pinned
 
 
 @dataclass(slots=True, kw_only=True)
@@ -64,7 +62,7 @@ class PodWaiter:
     def _count_seconds_left(self) -> float:
         return min([self.deadline, *self._give_up_at.values()]) - time.monotonic()
 
-    def _follow_pods(self) -> Generator[Obstacles, None, None]:
+    def _follow_pods(self) -> Generator[Obstacles]:
         """Yield the obstacles after each change. The pods are listed again whenever the watch ends, or if it is refused."""
         selection = Selection(PODS, self.namespace, self.selector)
         lists = selection.split_by_name(self.names)
@@ -94,7 +92,7 @@ class PodWaiter:
                 pass  # the next list shows whether the error lasts
             self._sleep(_PAUSE_SECONDS)
 
-    def _watch(self, selection: Selection, version: str, obstacles: Obstacles) -> Generator[Obstacles, None, None]:
+    def _watch(self, selection: Selection, version: str, obstacles: Obstacles) -> Generator[Obstacles]:
         with closing(self.kubectl.watch(selection, version, self._count_seconds_left)) as events:
             for is_deleted, pod in events:
                 if is_deleted:

@@ -1,7 +1,5 @@
 """Watches the kubelet, and imports or exports the allocations when it restarts with other policies."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

@@ -12,8 +12,6 @@ The kubelet cannot take over these pods completely, so `describe_changes` names 
 * Pinned host services and pods from pinfold's manifests lose their CPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 Functions that take `report` call it with each line for the user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -39,7 +37,7 @@ from pinfold.tools.migration.settings import (
 if TYPE_CHECKING:
     from pinfold.daemon.release_cleanup import CgroupAccess
 
-Report = Callable[[str], None]
+type Report = Callable[[str], None]
 _GATES = "featureGates"
 
 

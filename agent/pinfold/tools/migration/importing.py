@@ -10,8 +10,6 @@ Some distributions delete `cpu_manager_state` when the policy changes. Without i
 NUMA nodes is not recovered, because it looks unpinned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

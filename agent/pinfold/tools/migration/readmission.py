@@ -12,8 +12,6 @@ Source: kubelet 1.36, cm/topologymanager/policy.go and lifecycle/predicate.go; u
 managers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -45,7 +43,7 @@ from pinfold.policies.pods.requests import pod_level_resources_set
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 from pinfold.topology.machine import Machine
 
-Settings = Mapping[str, Any]  # the keys of a KubeletConfiguration
+type Settings = Mapping[str, Any]  # the keys of a KubeletConfiguration
 
 RESTORES_POD_LEVEL_SINCE = 38  # kubernetes#141041
 _RESTORES_BEFORE_SMT_CHECK_SINCE = 37  # kubernetes#129079

@@ -21,8 +21,6 @@ scope. Before 1.38, the gate is never proposed. The rollback fails if a memory r
 reservation is small enough for the running pods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

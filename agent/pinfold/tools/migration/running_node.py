@@ -4,8 +4,6 @@ pinfold's state can be out of date, for example if the node is rolled back becau
 checkpoints therefore supply the pods' sizes, and the pods that the state lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace

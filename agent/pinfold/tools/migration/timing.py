@@ -4,8 +4,6 @@ A kubelet fails to start if its state file and its config have different policie
 pinfold converts the files only in that case, while the kubelet is down. An ordinary restart never migrates a node.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The kubelet's recorded decisions have this kind, and so do the decision logs of releases up to 0.10.0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

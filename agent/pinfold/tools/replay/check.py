@@ -10,8 +10,6 @@ deliberate differences from recorded decisions. docs/reference/differences.md de
 After a pod with `init-containers-last` or `reserved-is-no-room`, a replay checks only that the allocations are safe.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Replays `checkpoint` records, which parse and verify a kubelet checkpoint file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

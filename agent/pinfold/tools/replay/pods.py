@@ -1,7 +1,5 @@
 """Replays `effective_requests` and `pod_qos` records: a pod's aggregated requests and its QoS class."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

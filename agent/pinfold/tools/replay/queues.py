@@ -1,7 +1,5 @@
 """Replays recorded queue decisions: fair share, queue order, reclaim, queue capacity and resize admission."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

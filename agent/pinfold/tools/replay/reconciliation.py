@@ -3,8 +3,6 @@
 Each record starts from the recorded result of its predecessor, so a difference does not spread to later records.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

@@ -3,14 +3,12 @@
 Each record kind has a handler in this package, which is imported on first use.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.reconcile.decision_log.node import JSONObject, decode_machine
@@ -79,7 +77,7 @@ class Context:
         return self.last[1]
 
 
-Handler: TypeAlias = Callable[[JSONObject, Context], Mapping[str, Any]]
+type Handler = Callable[[JSONObject, Context], Mapping[str, Any]]
 
 
 def handler(kind: str) -> Handler | None:

@@ -1,7 +1,5 @@
 """Replays `startup` records, which check whether the agent can start with a given configuration and no saved state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replays `take_cpus` records. Each record describes one call of the CPU selection algorithm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replays `topology` records, which derive the kubelet's CPU topology from the CPU list that Linux reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replays `topology_hints` records: hint generation by the CPU and memory managers, and hint merging by the topology manager."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 In layout 1, all members are under `pinfold/`. The first is contents.json, which also lists the omitted members.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib
@@ -98,7 +96,7 @@ def is_support_archive(path: Path) -> bool:
     try:
         with gzip.open(path) as stream:
             return stream.read(len(TOP) + 1 + len(CONTENTS)) == f"{TOP}/{CONTENTS}".encode()
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return False
 
 

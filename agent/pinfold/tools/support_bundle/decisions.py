@@ -3,8 +3,6 @@
 The messages of decisions are removed, because they can name queues, units and cgroups. A replay computes them again.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

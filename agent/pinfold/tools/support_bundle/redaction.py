@@ -5,8 +5,6 @@ bundles. Decisions can therefore still be replayed, but names cannot be recovere
 removed, except for requests for isolated CPUs, CPU preferences, the predicted NUMA nodes and OpenShift's partition.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -6,16 +6,13 @@ that the kernel does not report the value. `format` is incremented when a field 
 added at any time.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 from pinfold.model.cpuset import CPUSet, format_list
 from pinfold.topology.hardware import CPU, Cache, Device, Hybrid, NodeKind, NUMANode, Topology
 
-JSON: TypeAlias = "str | int | bool | Sequence[JSON] | dict[str, JSON] | None"
+type JSON = str | int | bool | Sequence[JSON] | dict[str, JSON] | None
 FORMAT = 1
 
 

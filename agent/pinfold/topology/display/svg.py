@@ -4,8 +4,6 @@
 Colors follow the viewer's light or dark theme. Each CPU square has `data-cpu`, its CSS classes and a tooltip.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

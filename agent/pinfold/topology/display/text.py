@@ -4,8 +4,6 @@ Sockets, NUMA nodes and caches do not always nest: a NUMA node can span two sock
 The coarser level goes outside, and a block that spans several parents is marked as partial.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -48,7 +46,7 @@ class _CPUGroup:
     cpus: CPUSet
 
 
-_Layer = tuple[TreeLevel, Sequence[_CPUGroup]]
+type _Layer = tuple[TreeLevel, Sequence[_CPUGroup]]
 
 
 def topology_blocks(topology: Topology) -> tuple[Block, ...]:

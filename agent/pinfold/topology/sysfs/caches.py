@@ -4,8 +4,6 @@ Caches are identified by the CPUs that share them, because the `id` file is uniq
 many machines (arm64 up to Linux 6.12, x86 before 4.10). The index order does not match the level order.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

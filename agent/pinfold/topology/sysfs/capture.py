@@ -4,8 +4,6 @@ Only regular files and directories are created, so no link can escape that direc
 files, because the topology reader needs only their names (`node0/cpu3`).
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

@@ -1,7 +1,5 @@
 """Derives consistent CPU groups from the sibling sets that individual CPUs report. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from pinfold.model.cpuset import CPUSet

@@ -7,8 +7,6 @@ unless the sibling sets contradict it.
 Sources: the kernel's Documentation/admin-guide/cputopology.rst and ABI/testing/sysfs-devices-system-cpu.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -167,7 +165,7 @@ def detect_hybrid_cores(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds]) -> 
     return Hybrid(tuple(capacities) if len(capacities) > 1 else (), groups)
 
 
-Groups = tuple[CPUSet, ...]
+type Groups = tuple[CPUSet, ...]
 _NO_ID = {None, -1, 0xFFFF, 0xFFFFFFFF}  # the kernel's "no ID" value, also as an unsigned 16-bit and 32-bit number
 
 

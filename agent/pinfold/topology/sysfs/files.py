@@ -3,8 +3,6 @@
 `cpus`, `caches`, `numa` and `devices` interpret the files. No other code reads the topology from /sys or /proc.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

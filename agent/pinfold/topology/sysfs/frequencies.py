@@ -7,8 +7,6 @@ The frequencies need a cpufreq driver, which most virtual machines lack.
 Sources: the kernel's Documentation/admin-guide/pm (cpufreq.rst, amd-pstate.rst, intel-speed-select.rst).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from pinfold.model.cpuset import CPUSet, union

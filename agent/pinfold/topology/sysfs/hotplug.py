@@ -3,8 +3,6 @@
 The events do not depend on udevd. An event is only a trigger: the new topology is read from sysfs afterwards.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

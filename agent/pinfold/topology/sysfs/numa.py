@@ -3,8 +3,6 @@
 Sources: the kernel's ABI/stable/sysfs-devices-node, ABI/testing/sysfs-kernel-mm-hugepages and numaperf.rst.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads an immutable Topology from a root directory: / or a captured tree."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

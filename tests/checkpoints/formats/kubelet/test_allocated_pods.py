@@ -1,7 +1,5 @@
 """Tests for reading, writing and verifying allocated_pods_state."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the samples in checkpoints/ and files from a real kubelet round-trip byte for byte."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for cpu_manager_state: verification, decoding, and round trips of every version."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that JSON is decoded and encoded exactly as Go's encoding/json does it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the spew dump and the FNV-1a hash behind the kubelet's checksums."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.checkpoints.formats.kubelet.go_types import (

@@ -1,7 +1,5 @@
 """Tests that import and export preserve allocations, and report what the checkpoints cannot store."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """An administrator who follows a hint about the kubelet's settings word for word, on the layout of each distribution."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

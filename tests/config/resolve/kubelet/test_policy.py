@@ -1,7 +1,5 @@
 """Detection of a conflicting kubelet policy from the kubelet's files."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from pathlib import Path

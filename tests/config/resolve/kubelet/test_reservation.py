@@ -1,7 +1,5 @@
 """The warning about a kubelet that reserves fewer CPUs than pinfold, and what happens if its hint is followed."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 

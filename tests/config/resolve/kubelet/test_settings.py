@@ -1,7 +1,5 @@
 """A running agent follows the settings of a kubelet that starts after it."""
 
-from __future__ import annotations
-
 from pinfold.config.load import load
 from pinfold.config.resolve.kubelet.settings import KubeletWatch, discover_kubelet
 from tests.config.kubelet import layouts

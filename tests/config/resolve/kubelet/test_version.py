@@ -1,7 +1,5 @@
 """The Node's version is the default of `kubeletVersion`."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the systemd client against managers that reply correctly, incorrectly, late, or never."""
 
-from __future__ import annotations
-
 from pathlib import Path, PurePosixPath
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Queries share a connection to systemd only where that cannot repeat a change, mix up replies or leave it open."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

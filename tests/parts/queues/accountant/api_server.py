@@ -1,7 +1,5 @@
 """A fake API server for accountant tests, with lists, watches, a Lease, TokenReviews and SubjectAccessReviews."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

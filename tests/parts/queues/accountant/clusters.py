@@ -1,7 +1,5 @@
 """Builders for the tests of the accountant's servers: a small cluster, reports, reviews, and an https client."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

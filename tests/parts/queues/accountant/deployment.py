@@ -1,7 +1,5 @@
 """Accountant processes that share one API server and are configured like the shipped Deployment."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

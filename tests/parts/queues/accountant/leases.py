@@ -1,7 +1,5 @@
 """A fake Lease endpoint of the API server, with fault injection."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

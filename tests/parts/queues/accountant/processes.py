@@ -1,7 +1,5 @@
 """Runs `pinfold queues serve` as a separate process."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """A scripted API server with the kinds of objects that the accountant watches."""
 
-from __future__ import annotations
-
 import queue as queues
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """TokenReviews and SubjectAccessReviews are cached, and never for longer than the token is valid."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

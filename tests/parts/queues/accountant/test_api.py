@@ -1,7 +1,5 @@
 """Tests of the accountant's HTTP API over real connections: responses, write permissions and the web page."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """Tests of API authorization, for tokens with RBAC and for certificates with configured permissions."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from pydantic import ValidationError

@@ -1,7 +1,5 @@
 """Tests of reading a live cluster once, with accounts that have different permissions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

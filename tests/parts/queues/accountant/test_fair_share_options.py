@@ -1,7 +1,5 @@
 """Past usage and `queues.quotaByPriority` in the accountant, with objects from files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that every synced replica is ready and forwards to the leader, and that no handover admits unchecked growth."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json
@@ -177,7 +175,7 @@ def test_concurrent_resizes_stop_exactly_at_the_limit(tmp_path, ending):
             while True:
                 try:
                     code = review_status_code(next(replicas), growth(name))
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     continue  # failurePolicy: Fail
                 if code == 200:
                     site.api.put(running_pod(name, 2, 2))

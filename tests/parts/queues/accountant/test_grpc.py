@@ -1,7 +1,5 @@
 """Tests of the gRPC query API: parity with HTTP, status codes and authentication."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests that hundreds of resizes at two replicas are admitted exactly up to the limit while the leader changes."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """Agents ask a separate accountant before they admit or grow a manifest pod."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

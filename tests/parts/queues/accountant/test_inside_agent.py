@@ -1,7 +1,5 @@
 """An accountant inside the agent (`queues.enabled`) answers what-if requests about the agent's own pods."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from importlib.resources import files

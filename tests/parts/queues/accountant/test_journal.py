@@ -1,7 +1,5 @@
 """Tests that concurrent resizes are admitted up to the limit, saved before the response, and batched into few writes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

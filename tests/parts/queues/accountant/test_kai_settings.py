@@ -1,7 +1,5 @@
 """Tests that KAI's Config and SchedulingShards apply in the accountant unless its configuration overrides them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that no quota is admitted twice if `pinfold queues serve` is killed between an admission and its report."""
 
-from __future__ import annotations
-
 import http.client
 import signal
 import threading
@@ -127,7 +125,7 @@ def test_limit_holds_when_accountant_is_killed_during_concurrent_resizes(
                 "127.0.0.1", site.webhook_port, timeout=30, context=trusting(site.ca.certificate)
             )
             _, answer = post(connection, PATH, upsize(f"p{number}", "1", "2"))
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return  # killed: the API server would not have stored it
         if answer["response"]["allowed"]:
             admitted.add(number)

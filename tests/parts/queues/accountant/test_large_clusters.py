@@ -1,7 +1,5 @@
 """Tests that the optimizations for large clusters do not change any results."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

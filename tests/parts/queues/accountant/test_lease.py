@@ -1,7 +1,5 @@
 """Tests of leader election over real connections, with an API server that is healthy, slow, faulty or disconnecting."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Tests that every release's ledger loads completely, and that a newer or damaged one suspends growth checks."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that metrics cached between scrapes always equal freshly rendered ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of object files that change while they are being read."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

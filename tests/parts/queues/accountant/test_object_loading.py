@@ -1,7 +1,5 @@
 """Tests of listing and watching cluster objects, against a scripted API server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of a replica's status as it acquires and loses the Lease, and of the takeover that precedes serving."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Tests of failover among several `pinfold queues serve` processes that share one Lease."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the accountant and the commands return the same results for the same files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

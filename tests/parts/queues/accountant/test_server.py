@@ -1,7 +1,5 @@
 """Tests of the accountant as a `pinfold queues serve` process, and embedded in the agent."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the accountant's monotonic Unix clock."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Tests that the accountant's probes are cheap, and that a failed write of a node file is retried."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

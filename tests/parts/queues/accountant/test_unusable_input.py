@@ -1,7 +1,5 @@
 """Input from the API server that the accountant cannot use is reported, and follows `failOpen`."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import ExitStack

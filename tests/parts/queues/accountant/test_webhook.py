@@ -1,7 +1,5 @@
 """Tests of the resize webhook over HTTPS on loopback, with recorded reviews, concurrency and certificate renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import http.client

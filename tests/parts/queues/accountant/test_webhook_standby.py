@@ -1,7 +1,5 @@
 """Tests that a standby's webhook never checks growth against its own state, and reports why."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

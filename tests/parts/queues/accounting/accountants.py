@@ -1,7 +1,5 @@
 """Builds an accountant with three nodes, and its reports and resizes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.pod import Pod

@@ -1,7 +1,5 @@
 """Builders for node reports in the form that agents send."""
 
-from __future__ import annotations
-
 from pinfold.parts.queues.accounting.node_report import NodeReport
 
 

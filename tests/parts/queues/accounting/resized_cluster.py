@@ -3,8 +3,6 @@
 The model computes every size itself, so that it can judge the accountant. Sizes are whole CPUs and whole GiB.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -63,7 +61,7 @@ def total(sizes: Sizes) -> Size:
 
 
 def is_within(size: Size, bound: Size) -> bool:
-    return all(map(le, size, bound))
+    return all(map(le, size, bound, strict=True))
 
 
 @dataclass(frozen=True)

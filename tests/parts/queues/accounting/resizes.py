@@ -1,7 +1,5 @@
 """Builds resize requests for an accountant with a ledger."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.pod import Pod

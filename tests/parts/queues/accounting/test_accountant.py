@@ -1,7 +1,5 @@
 """Tests of the accountant's state and resize decisions across restarts, stale nodes and conflicting sources."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

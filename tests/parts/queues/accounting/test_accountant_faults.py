@@ -1,7 +1,5 @@
 """Fault simulation with reporting agents, a network that drops and duplicates, and accountants that lose state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that an incremental view equals a full one and reuses everything that has not changed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests that leader election never has two leaders under network and clock faults, and recovers afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Every way to request a GPU gives the same result, from files and from the accountant."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack, contextmanager
 

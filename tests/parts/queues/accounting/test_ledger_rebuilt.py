@@ -1,7 +1,5 @@
 """Tests that after a lost ledger or a failover, resizes in progress are reserved again and no quota is admitted twice."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -5,8 +5,6 @@ with the current pod. A ResourceQuota or another webhook may reject an admitted 
 are delayed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, replace
 from random import Random

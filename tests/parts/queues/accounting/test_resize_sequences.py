@@ -3,8 +3,6 @@
 In `ResizedCluster`, `pair` (3 + 1) and `single` (2) share a quota of 10, for CPUs and for GiB.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

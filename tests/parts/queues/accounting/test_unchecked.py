@@ -1,7 +1,5 @@
 """Which resizes cannot be checked: because of the replica's role, or because of input that is not understood."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.quantity import Quantity

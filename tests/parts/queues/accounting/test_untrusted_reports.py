@@ -1,7 +1,5 @@
 """Tests that a faulty node report cannot corrupt the accounting or affect other nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of decoding what-if requests, and of the errors for invalid ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

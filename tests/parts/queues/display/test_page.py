@@ -1,7 +1,5 @@
 """Tests of the queue page: its summary, its list of problems, and bars that match their captions."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

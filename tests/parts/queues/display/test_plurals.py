@@ -1,7 +1,5 @@
 """Tests that counts in the queue output agree with their nouns."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

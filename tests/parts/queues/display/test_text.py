@@ -1,7 +1,5 @@
 """Tests of the text output of the queue commands."""
 
-from __future__ import annotations
-
 from pinfold.model.pod import Pod
 from pinfold.parts.queues.display.text import fair_share_lines, resize_lines, tree_lines
 from pinfold.parts.queues.rules.fair_share import divide_cluster

@@ -1,7 +1,5 @@
 """Tests of the accountant's text output, which matches the output for files and adds node problems."""
 
-from __future__ import annotations
-
 from pinfold.parts.queues.display.text import accountant_lines, status_lines
 from tests.parts.queues.accounting.accountants import accountant, delta, full, report_all_nodes, reported, resize, view
 

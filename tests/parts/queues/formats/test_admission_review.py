@@ -1,7 +1,5 @@
 """Tests for decoding untrusted AdmissionReview requests and encoding the responses."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

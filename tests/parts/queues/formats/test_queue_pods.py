@@ -1,7 +1,5 @@
 """Tests that decoding pods with the template cache equals decoding each pod individually."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

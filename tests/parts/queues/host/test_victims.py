@@ -3,8 +3,6 @@
 The oracle takes only the fair shares and the node's admission from the agent.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from functools import cache

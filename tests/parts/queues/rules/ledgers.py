@@ -1,7 +1,5 @@
 """Builds a directory of queues, and asks a ledger to let a pod grow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.queue import Preemptibility

@@ -3,8 +3,6 @@
 It shares only data types with `pinfold.parts.queues`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

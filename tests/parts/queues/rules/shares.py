@@ -1,7 +1,5 @@
 """Builds queues that request GPUs, and computes their fair shares."""
 
-from __future__ import annotations
-
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.tree import build

@@ -1,7 +1,5 @@
 """Tests that the reservation of a resize that never happens is released as soon as the API server shows that."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

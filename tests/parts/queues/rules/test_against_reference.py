@@ -1,7 +1,5 @@
 """Tests of the rules against a reference implementation, on random trees with three resources and edge-case amounts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from pinfold.parts.queues.rules.capacity import Task, job_over_capacity, non_preemptible_over_quota, requested_by

@@ -1,7 +1,5 @@
 """Tests of examples/queues/cluster.yaml and of the output for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

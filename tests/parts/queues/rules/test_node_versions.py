@@ -1,7 +1,5 @@
 """The accountant counts a Pod object as the agent on its node does: by that node's version, and with one overhead."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of parsing, comparing and formatting queue amounts."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.model.quantity import QuantityError

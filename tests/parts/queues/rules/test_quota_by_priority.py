@@ -1,7 +1,5 @@
 """KAI's design of priority-based in-quota reclaim, with the option that grants deserved quota in priority order."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests that a pod has the same charge whether it comes from a node report or from the API server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from fractions import Fraction
 

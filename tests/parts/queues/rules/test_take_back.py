@@ -1,7 +1,5 @@
 """Tests of KAI's claim that in-quota reclaim never loops, on random trees, and of the known exceptions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Builds the objects of a scheduling cycle, and predicts its result."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pinfold.parts.queues.formats.queue_objects import QueueObjects, decode_objects

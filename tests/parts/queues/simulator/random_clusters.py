@@ -1,7 +1,5 @@
 """Generates queues and jobs for the properties of fair share and reclaim."""
 
-from __future__ import annotations
-
 from random import Random
 
 from hypothesis import strategies as st

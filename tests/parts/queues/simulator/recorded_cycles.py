@@ -1,7 +1,5 @@
 """Conversion of the cases in fixtures/kai/cycles.jsonl to Kubernetes objects, and the result of one cycle on them."""
 
-from __future__ import annotations
-
 from pinfold.parts.queues.formats.queue_objects import decode_objects
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.simulator.cycle import Cycle

@@ -1,7 +1,5 @@
 """Tests with exports that lack PodGroups or PriorityClasses, and with manifests that have not been applied yet."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the scheduling cycle: eligible jobs, their order, their next pods, and the effects of each action."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of gangs with subgroups: which pods start, which are evicted and which are protected."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

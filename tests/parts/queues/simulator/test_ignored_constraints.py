@@ -1,7 +1,5 @@
 """The simulation reports the constraints that it does not check."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.parts.queues.accountant.grpc import message_from_json

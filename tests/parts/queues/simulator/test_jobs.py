@@ -1,7 +1,5 @@
 """Tests of building jobs from pods: grouping, terminated pods and units of eviction."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.model.pod import Pod

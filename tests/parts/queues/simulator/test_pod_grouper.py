@@ -1,7 +1,5 @@
 """Tests that manifests are expanded into the pods that Kubernetes creates and the pod groups that KAI creates."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """An object that is in the input, but invalid, is no reason to change the `kubectl get` command."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.parts.queues.formats.queue_objects import decode_objects

@@ -1,7 +1,5 @@
 """Tests that each shard's scheduler sees only the nodes, queues and jobs with its partition label."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

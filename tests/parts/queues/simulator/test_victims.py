@@ -1,7 +1,5 @@
 """Tests that victims and nodes match KAI-Scheduler's choices, and that shortened searches obey the rules."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The kubelet's device manager and the chart's admission policy, simulated independently of pinfold's predictions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

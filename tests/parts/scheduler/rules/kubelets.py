@@ -1,7 +1,5 @@
 """A node with a simulated kubelet that assigns devices and resizes pods, beside the agent's real decisions."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Several simulated nodes and the scheduler extender's view of them. Each node has 3 + 4 assignable CPUs by default."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pinfold.parts.scheduler.rules.pending import decode_pending_pod

@@ -1,7 +1,5 @@
 """The function that the reference of `kubectl pinfold` gives to other programs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.docs.pages import ROOT

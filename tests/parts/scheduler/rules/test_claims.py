@@ -1,7 +1,5 @@
 """The extender and `fit` with pods whose claimed devices only the agent knows. The nodes have 3 + 4 CPUs."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The extender's forecast with devices, resizes and preemption, compared with the agent. Small nodes have 3 + 4 CPUs."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The room that the scheduler extender keeps for pending pods, and what that costs other pods. Nodes have 3 + 4 CPUs."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.occupancy.formats.heartbeat import Heartbeat

@@ -1,7 +1,5 @@
 """The scheduler extender's answers, with reports from the agent's real decisions. Nodes have 3 + 4 assignable CPUs."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A pod preempts once, although kube-scheduler retries it before the extender sees its room. Two full nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.parts.scheduler.rules.forecast import PREEMPTING

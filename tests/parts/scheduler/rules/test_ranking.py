@@ -1,7 +1,5 @@
 """Which nodes the scheduler extender prefers at each load. Nodes have 7 + 8 assignable CPUs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

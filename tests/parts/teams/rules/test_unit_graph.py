@@ -1,7 +1,5 @@
 """The rules for units that tests/systemd/test_evictions.py does not reach."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

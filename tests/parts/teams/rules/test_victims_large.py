@@ -4,8 +4,6 @@ No brute-force search is possible at this size. A second implementation of the r
 attempts of its own to find a reclaim that the agent has missed. It takes the fair shares and the node's admission from the agent.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from math import inf

@@ -1,7 +1,5 @@
 """The pods of custom resources: where they are found, how they are counted, and which cannot be checked."""
 
-from __future__ import annotations
-
 import json
 import random
 

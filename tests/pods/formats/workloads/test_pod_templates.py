@@ -1,7 +1,5 @@
 """Tests for extracting pods from every workload kind and from rendered Helm charts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

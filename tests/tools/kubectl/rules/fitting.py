@@ -1,7 +1,5 @@
 """Builds workloads, and asks whether they fit on a simulated node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`fit` predicts the agent's decision, and marks results that are only estimates."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

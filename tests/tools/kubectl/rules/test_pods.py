@@ -1,7 +1,5 @@
 """A pod is Pinned only if its cgroups are verified and its agent is up to date. Every other status has a reason."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

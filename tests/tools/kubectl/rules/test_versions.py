@@ -1,7 +1,5 @@
 """The kubectl plugin and the extender decide by the version of each node's agent."""
 
-from __future__ import annotations
-
 import pytest
 
 from pinfold.parts.scheduler.rules.room import NO_CPUS

@@ -4,8 +4,6 @@ Both have the form {"data": "<JSON>", "checksum": n}, with the checksum taken ov
 limits are decoded. Source: kubelet allocation/state/checkpoint.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

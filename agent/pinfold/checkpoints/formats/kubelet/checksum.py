@@ -11,8 +11,6 @@ The first matching rule gives the verdict:
 The content is not validated here, and parsing never depends on feature gates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

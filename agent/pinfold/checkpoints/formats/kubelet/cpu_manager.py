@@ -5,8 +5,6 @@ checkpoints/FORMATS.md describes the exact bytes.
 Source: kubelet cm/cpumanager/state/checkpoint.go of 1.17 to 1.37; KEP-3570, KEP-5526.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import Any
@@ -39,7 +37,7 @@ from pinfold.checkpoints.formats.kubelet.go_types import (
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import CPUState
 
-ContainerKey = tuple[str, str]  # pod UID, container name
+type ContainerKey = tuple[str, str]  # pod UID, container name
 
 
 class CPUVersion(StrEnum):

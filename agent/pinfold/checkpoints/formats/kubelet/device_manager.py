@@ -4,8 +4,6 @@ Unlike the PodResources API, this file is available while the kubelet is stopped
 Source: kubelet cm/devicemanager/checkpoint/checkpoint.go.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 
@@ -16,7 +14,7 @@ DEVICE_FILE = "device-plugins/kubelet_internal_checkpoint"
 _MAX_NUMA_NODES = 64  # the size of the kubelet's bit masks
 
 # (pod UID, container) -> resource -> the NUMA nodes of each device
-AssignedDevices = Mapping[tuple[str, str], Mapping[str, tuple[NodeMask, ...]]]
+type AssignedDevices = Mapping[tuple[str, str], Mapping[str, tuple[NodeMask, ...]]]
 
 
 def read_assigned_devices(data: bytes) -> AssignedDevices:

@@ -9,8 +9,6 @@ Decoding follows Go's rules:
 Nesting is limited by Python's recursion limit, which is far above the depth of any real file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -9,11 +9,9 @@ items are not. A pointer in a map is `<*>`, and nil is `<nil>`. If the last valu
 omits the type of the next value, which affects the checksum too.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import MAX_CPUS, CPUSet
@@ -88,8 +86,8 @@ class GoStruct:
     fields: tuple[GoField, ...]
 
 
-GoType: TypeAlias = GoString | GoInteger | GoSlice | GoMap | GoPointer | GoCPUSet | GoStruct
-GoFields: TypeAlias = dict[str, Any]  # a struct's value, keyed by JSON name; its GoStruct gives the value types
+type GoType = GoString | GoInteger | GoSlice | GoMap | GoPointer | GoCPUSet | GoStruct
+type GoFields = dict[str, Any]  # a struct's value, keyed by JSON name; its GoStruct gives the value types
 
 STRING = GoString()
 INT = GoInteger("int", signed=True)

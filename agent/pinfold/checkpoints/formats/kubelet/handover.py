@@ -5,8 +5,6 @@ Files are verified individually and against each other. `forms_for` selects the 
 Unlike the checkpoints that are planned for kubelet 1.38, exported ones do not record which CPUs were allocated at admission.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -322,7 +320,7 @@ def _describe_unknown_fields(data: bytes) -> str:
     """Return a message that names the file's unknown fields, or "" if it has none."""
     try:
         members = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     unknown = sorted(members.keys() - _KNOWN_FIELDS) if isinstance(members, dict) else []
     return f"found unknown fields from a newer kubelet ({', '.join(map(repr, unknown[:3]))})" if unknown else ""

@@ -5,8 +5,6 @@ checkpoints/FORMATS.md describes the exact bytes.
 Source: kubelet cm/memorymanager/state/checkpoint.go and state.go; KEP-1769, KEP-5526.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Any

@@ -1,7 +1,5 @@
 """Formats a pinfold or kubelet state file for display: its type, verification result and content."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A flag overrides the drop-ins, which override the configuration file. Most insta
 tell which one.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping

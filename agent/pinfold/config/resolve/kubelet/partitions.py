@@ -3,8 +3,6 @@
 The agent saves their names in its state directory, so that a start without the API server moves no platform pod.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold.checkpoints import file_names

@@ -1,7 +1,5 @@
 """Detects an enabled kubelet CPU or Memory Manager, whose cgroup writes would conflict with pinfold's."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -187,6 +185,6 @@ def _read_policy_name(path: Path) -> str:
     try:
         with path.open("rb") as stream:
             value = json.loads(stream.read(MAX_BYTES))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return ""
     return str(value.get("policyName", "")) if isinstance(value, dict) else ""

@@ -3,8 +3,6 @@
 All advice leads to the same whole cores in both programs, so that the kubelet is restarted at most once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The agent saves that version in its state directory, so neither its next start nor a command waits for the API server.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pinfold.checkpoints import file_names

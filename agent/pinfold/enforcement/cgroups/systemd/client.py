@@ -5,8 +5,6 @@ a client that does not read. A call therefore has its own connection, unless it 
 timeout, calls are suspended for a while so that they do not block the reconcile loop.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

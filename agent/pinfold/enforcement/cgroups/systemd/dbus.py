@@ -1,7 +1,5 @@
 """A blocking D-Bus connection on which every step ends at a deadline. `client` makes its calls through it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

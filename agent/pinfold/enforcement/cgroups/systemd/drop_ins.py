@@ -6,8 +6,6 @@ the devices that a hook or a hotplug agent added to the device filter.
 The files have the names that `systemctl set-property` uses, so the last writer wins: pinfold, or the runtime in a resize.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Authenticates tokens and authorizes users through the API server (TokenReview, SubjectAccessReview), with caching."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -10,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Generic, TypeVar
 
 from pinfold.errors import AgentError
 from pinfold.parts.queues.formats.access_review import (
@@ -29,7 +26,6 @@ from pinfold.support.kube.access import AccessError, ConnectionSettings
 from pinfold.support.kube.client import HTTPClient
 
 log = logging.getLogger("pinfold")
-_T = TypeVar("_T")
 
 # The longest delay before a revocation takes effect. Each entry lives for a random 50-100% of it, to spread renewals.
 ACCEPTED_SECONDS = 240.0
@@ -39,18 +35,18 @@ _MAX_PENDING = 256
 _THREADS = 4
 
 
-class _Cache(Generic[_T]):
+class _Cache[T]:
     """A thread-safe cache of expiring entries, which evicts the oldest entry when it is full."""
 
     def __init__(self) -> None:
-        self._entries: dict[Hashable, tuple[float, _T]] = {}
+        self._entries: dict[Hashable, tuple[float, T]] = {}
         self._lock = threading.Lock()
 
-    def get(self, key: Hashable, now: float) -> _T | None:
+    def get(self, key: Hashable, now: float) -> T | None:
         expires, value = self._entries.get(key, (now, None))
         return value if now < expires else None
 
-    def put(self, key: Hashable, value: _T, now: float, ttl_seconds: float) -> None:
+    def put(self, key: Hashable, value: T, now: float, ttl_seconds: float) -> None:
         with self._lock:
             self._entries.pop(key, None)
             while self._entries:

@@ -4,8 +4,6 @@ The accountant stops a reclaim search or a simulation when its client disconnect
 misspelled `dryRun`, a value that is not a boolean, and a dry run of `/v1/release` get status 400.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

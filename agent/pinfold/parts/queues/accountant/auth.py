@@ -3,8 +3,6 @@
 The rules are in `pinfold.parts.queues.accounting.permissions`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from http import HTTPStatus
 

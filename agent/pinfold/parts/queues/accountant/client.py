@@ -1,7 +1,5 @@
 """The command line's requests to the accountant's API, over HTTP, HTTPS or a unix socket."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

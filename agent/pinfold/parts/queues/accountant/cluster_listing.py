@@ -1,7 +1,5 @@
 """Lists the queue-related objects of a live cluster once, using a kubeconfig."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path

@@ -7,8 +7,6 @@ A new leader needs about a second to catch up with the API server. It also gets 
 that hangs.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -38,7 +36,7 @@ _MAX_BYTES = 256 * 1024 * 1024
 _FORWARDING_FAILURES = (HTTPStatus.MISDIRECTED_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 # Forwards a request, given a deadline and a timeout; see `Forwarder.forward`.
-Forward = Callable[[Request, float, float], Response | None]
+type Forward = Callable[[Request, float, float], Response | None]
 
 
 class Forwarder:

@@ -5,8 +5,6 @@ Each gRPC message is converted to or from the JSON of the HTTP API, so the two A
 queue list. It caches the field conversions of each message type and lets the constructor validate the values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading
@@ -15,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import grpc
@@ -52,8 +50,7 @@ from pinfold.support.servers.routes import Request, bearer_token
 from pinfold.support.servers.sockets import SocketAccess, SocketFile, SocketPathError
 from pinfold.support.servers.tls import GRPCCertificates
 
-M = TypeVar("M", bound=Message)
-_Convert = Callable[[Any], Any]
+type _Convert = Callable[[Any], Any]
 
 _WELL_KNOWN = "google.protobuf."  # these types have a special JSON form
 SERVICE = v1.DESCRIPTOR.services_by_name["Queues"].full_name
@@ -90,10 +87,10 @@ _HTTP = {
     "Simulate": ("POST", "/v1/simulate"),
 }
 Context = grpc.aio.ServicerContext[bytes, bytes]
-Handler = Callable[[Any], QueryResult]  # takes the request in its JSON form
+type Handler = Callable[[Any], QueryResult]  # takes the request in its JSON form
 
 
-def message_from_json(document: Mapping[str, Any], message_type: type[M]) -> M:
+def message_from_json[M: Message](document: Mapping[str, Any], message_type: type[M]) -> M:
     """Build a protobuf message from its JSON form.
 
     document: fields by JSON name, with integers as numbers and null for absent fields.

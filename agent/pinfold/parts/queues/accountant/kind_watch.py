@@ -4,8 +4,6 @@ If an update cannot be decoded, the object's last valid version is retained, and
 server is unreachable, the last known objects stay in use.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -77,7 +75,7 @@ LABELS = frozenset({QUEUE_LABEL, NODE_POOL_LABEL})  # KAI's defaults
 
 # Pods, pod groups and claims are numerous, so they are stored without a QueueObjects wrapper.
 _Decoded = QueueObjects | Pod | PodGroup | GPUCount
-_Entry = tuple[_Decoded | None, QueueObjects | None]  # an object, and the error in its latest version
+type _Entry = tuple[_Decoded | None, QueueObjects | None]  # an object, and the error in its latest version
 _DELETED: _Entry = None, None
 
 

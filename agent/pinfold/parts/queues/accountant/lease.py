@@ -4,8 +4,6 @@ The leader checks its last renewal time against the local clock. Its leadership 
 election thread is blocked on the API server.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -6,8 +6,6 @@ A thousand queues produce 31,000 samples. For speed, samples are written directl
 than building an object for each. A queue's text is cached until the queue changes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """A reader for Kubernetes objects in YAML or JSON files and directories, with change detection."""
 
-from __future__ import annotations
-
 import json
 import re
 import stat
@@ -9,7 +7,7 @@ from collections.abc import Callable, Container, Generator, Iterable, Iterator, 
 from dataclasses import dataclass, field
 from itertools import accumulate, chain, islice
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from pinfold.errors import BadInputError
 from pinfold.model.text.byte_sizes import format_size
@@ -29,8 +27,7 @@ SUFFIXES = (".yaml", ".yml", ".json")
 MAX_FILE_BYTES = 2 << 30  # the pods of the largest clusters, 150,000, are 1.2 GB as JSON
 MAX_FILES = 10_000  # per directory
 
-_Signature = tuple[int, int, int, int]
-_Result = TypeVar("_Result")
+type _Signature = tuple[int, int, int, int]
 
 
 class ObjectFileError(BadInputError):
@@ -277,14 +274,14 @@ class ObjectFiles:
         """
         return [document for _, documents in self.decode_each_file(list) for document in documents]
 
-    def decode_each_file(self, decode: Callable[[Iterable[object]], _Result]) -> Sequence[tuple[Path, _Result]]:
+    def decode_each_file[Result](self, decode: Callable[[Iterable[object]], Result]) -> Sequence[tuple[Path, Result]]:
         """Read all files, call `decode` on the objects of each file, and return the (path, result) pairs.
 
         Raises the same errors as `read`.
         """
         self._failed = True
         signatures = self._stat_files()
-        found: list[tuple[Path, _Result]] = []
+        found: list[tuple[Path, Result]] = []
         non_empty: set[Path] = set()
         for path in signatures:
             try:

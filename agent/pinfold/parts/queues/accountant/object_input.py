@@ -1,7 +1,5 @@
 """Reads the files of `queues.objects` in the same way for the accountant and for `pinfold config check`."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Loading of queues, pod groups and related objects from files and the API server into the accountant."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence, Set

@@ -3,8 +3,6 @@
 Each result is computed from one consistent snapshot. With several replicas, only the leader handles queries.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -51,7 +49,7 @@ from pinfold.parts.queues.simulator.shards import shard_of_job, shard_with
 from pinfold.parts.queues.simulator.simulation import simulate
 from pinfold.support.process.query_work import pause_or_stop
 
-Standby = Callable[[], str]  # returns why this replica is a standby, or "" if it is the leader
+type Standby = Callable[[], str]  # returns why this replica is a standby, or "" if it is the leader
 
 
 SEARCH_WAIT_SECONDS = 5.0  # how long a reclaim search or simulation waits for the previous one
@@ -79,7 +77,7 @@ class BusyError(AgentError):
     hint = "try again"
 
 
-RenderLines = Callable[[int | None], Iterable[str]]  # takes the width that a table must fit in, if any
+type RenderLines = Callable[[int | None], Iterable[str]]  # takes the width that a table must fit in, if any
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,6 @@ unready. A leader that loses its watches, or cannot write the ledger, becomes un
 a node's report only shows the error in `/readyz?verbose`, and retries. Without a ledger, all replicas give the same answers.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable
@@ -33,7 +31,7 @@ from pinfold.support.servers.health import HealthCheckResult
 log = logging.getLogger("pinfold")
 
 LINGER_SECONDS = 1.0  # time for the last admitted resize to reach the next leader's watch
-_FetchLedger = Callable[[str], LedgerHandover]
+type _FetchLedger = Callable[[str], LedgerHandover]
 
 
 class Replica:

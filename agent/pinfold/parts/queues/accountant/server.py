@@ -4,8 +4,6 @@
 delivers its node reports directly.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

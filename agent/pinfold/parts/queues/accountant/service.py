@@ -5,8 +5,6 @@ outside it. The lock is held longer for the initial list and after a change of K
 recompute the quota usage of every pod.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -50,7 +48,7 @@ from pinfold.support.process.bounded_calls import BoundedCalls
 
 log = logging.getLogger(__name__)
 
-Clock = Callable[[], float]
+type Clock = Callable[[], float]
 _BATCH_SIZE = 50  # pods or pod groups applied per lock acquisition
 # Python's locks are not fair, so pause between batches to let a waiting review acquire the lock.
 _YIELD_SECONDS = 0.0001

@@ -9,8 +9,6 @@ only a few fsyncs.
 Only one process at a time can lock the directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
@@ -42,7 +40,7 @@ _MAX_LOGGED_DAMAGE = 3  # damaged lines listed in the log
 _RETRY_SECONDS = 5.0  # delay after a failed write
 SLOW_SECONDS = 5.0  # write timeout, after which waiting reviews are rejected; the API server waits 10 seconds
 _MIN_LINES = 1000  # a shorter journal is never compacted
-Entries = Mapping[str, Reservation | None]  # by pod UID; None releases the reservation
+type Entries = Mapping[str, Reservation | None]  # by pod UID; None releases the reservation
 
 
 class StoreError(AgentError):
@@ -187,7 +185,7 @@ class AccountantStore:
                 if os.write(self._descriptor, text) != len(text):
                     raise StoreError(self._journal, "short write: the disk is full")
                 os.fdatasync(self._descriptor)
-            except (OSError, StoreError):
+            except OSError, StoreError:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._descriptor, before)  # otherwise the next line would follow a partial one
                 raise

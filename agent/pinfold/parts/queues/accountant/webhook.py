@@ -7,8 +7,6 @@ A resize that only lowers requests bypasses the webhook. After an infeasible res
 its allocated size, and the pod has no pod-level resources.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -147,7 +145,7 @@ class ResizeWebhook:
             if durable is not None:
                 async with asyncio.timeout(SLOW_SECONDS):
                     await self._commits.wait(durable)
-        except (StoreError, TimeoutError):
+        except StoreError, TimeoutError:
             # Reject even with failOpen: without a reservation, the same quota could be admitted twice.
             text = (
                 f"resize rejected: pod {old.namespaced_name}: the reservation ledger cannot be written; try again later"

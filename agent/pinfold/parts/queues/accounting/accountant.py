@@ -4,8 +4,6 @@ The state is mutable and has no clock, lock or I/O. Callers pass in the time, an
 `view` and `resize_check` read it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -3,8 +3,6 @@
 As in `pinfold.parts.queues.accounting.view`, the state is first copied under the accountant's lock and then evaluated without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A pod's charge (the resources that count against its queue) depends on its pod g
 of its node's GPUs. When one of these changes, an index finds the pods whose charges must be recomputed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 

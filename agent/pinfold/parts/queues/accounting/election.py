@@ -14,8 +14,6 @@ the same time, provided that clock rates differ by less than a factor of lease_s
 Source: client-go tools/leaderelection; coordination.k8s.io/v1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf
 

@@ -3,11 +3,8 @@
 Computing the changes is slow, so it is done before they are applied: applying them blocks resize admission reviews.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeAlias
 
 from pinfold.model.pod import Pod
 from pinfold.parts.queues.formats.dra_gpus import GPUCount, with_slice_gpus
@@ -16,7 +13,7 @@ from pinfold.parts.queues.rules.tree import QueueProblem, QueueTree, build
 from pinfold.parts.queues.rules.workloads import Directory, GroupKey, changed_groups, uid_of
 from pinfold.parts.queues.values import PodGroup
 
-PodChanges: TypeAlias = Mapping[str, Pod | None]  # added or changed pods by UID; None means deleted
+type PodChanges = Mapping[str, Pod | None]  # added or changed pods by UID; None means deleted
 
 
 def pod_changes(before: Iterable[Pod], after: Iterable[Pod]) -> dict[str, Pod | None]:

@@ -27,8 +27,6 @@ Without the ledger, the accountant gives KAI-Scheduler's answers, as `pinfold qu
 `pinfold_queue_over_bound` shows any excess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -388,7 +386,7 @@ def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
     changes: dict[str, Reservation | None] = {}
     for uid, new in wanted.items():
         before = ledger.reservations.get(uid, new)
-        target = CPUMemory(*map(max, before.target, new.target))
+        target = CPUMemory(*map(max, before.target, new.target, strict=True))
         expires, generation = max(before.expires, new.expires), max(before.generation, new.generation)
         found = replace(new, target=target, expires=expires, generation=generation, behind=before.behind)
         if found.held != NOTHING and found != ledger.reservations.get(uid):

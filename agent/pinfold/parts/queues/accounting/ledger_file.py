@@ -16,8 +16,6 @@ A corrupt ledger is kept as `ledger.jsonl.damaged`, and one from a newer version
 checked for 35 seconds, or for `ledgerSeconds` if pods are not watched.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Mapping

@@ -8,8 +8,6 @@ the Infeasible condition of an earlier spec. What its current spec needs is then
 allocated size or deleting the pod stops the renewals, and the reservation expires after half to all of `ledgerSeconds`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from math import inf
@@ -84,7 +82,7 @@ class LedgerWatch:
             ours = self.ledger.reservations.get(uid, theirs)
             merged[uid] = replace(
                 theirs,
-                target=CPUMemory(*map(max, ours.target, theirs.target)),
+                target=CPUMemory(*map(max, ours.target, theirs.target, strict=True)),
                 generation=max(ours.generation, theirs.generation),
                 expires=now + self._limits.ttl_seconds,
             )
@@ -195,7 +193,7 @@ class LedgerWatch:
         for uid, each in self.ledger.reservations.items():
             if each.expires - now >= ttl / 2 or (spec := self._find_uncharged_spec(uid)) is None:
                 continue
-            needed = replace(each, target=CPUMemory(*map(min, each.target, spec)), expires=now + ttl)
+            needed = replace(each, target=CPUMemory(*map(min, each.target, spec, strict=True)), expires=now + ttl)
             if needed.held != NOTHING:
                 renewed[uid] = needed
         if renewed:

@@ -15,8 +15,6 @@ What a mistake means for the manifest pods of the queue, of which the unchecked 
 `pinfold config check` fails on an error only if `queues.enabled` is set. With `--sysroot`, a missing path is only a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

@@ -22,8 +22,6 @@ becomes one of `pods`, so stored reports keep schema 1. One with `awaitsQueue` i
 Other keys that an agent writes (`pinfold.occupancy.formats.report`) are ignored.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The permissions of the accountant's API, and the RBAC rules that grant them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 The resize check uses the larger of the two values if node data is missing or if the values differ for too long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import ceil
 

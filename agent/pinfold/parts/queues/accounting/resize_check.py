@@ -1,7 +1,5 @@
 """The accountant's check of resizes and manifest pods. It uses queue usage and reservations, and detects incomplete data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, replace
@@ -195,7 +193,7 @@ def _without_outdated_status(accountant: Accountant, pod: Pod, rule: ResizeRule)
         return pod
     known = charge.allocated.cpu_memory()
     if reservation is not None:
-        known = CPUMemory(*map(max, known, reservation.target))
+        known = CPUMemory(*map(max, known, reservation.target, strict=True))
     size = occupies(pod, rule)
     if all(amount <= found for amount, found in zip(size, known, strict=True)):
         return pod
@@ -228,7 +226,7 @@ def check_claim(
     pod = Pod("", claim.name, claim.namespace, annotations={POD_GROUP_ANNOTATION: group.name})
     pod = replace(pod, scheduler_name=options.scheduler_name, status=PodStatus("Running"))
     if delta is None:
-        millis, size = map(sub, claim.requested.cpu_memory(), claim.allocated.cpu_memory())
+        millis, size = map(sub, claim.requested.cpu_memory(), claim.allocated.cpu_memory(), strict=True)
         amounts = {CPU: Quantity.parse(f"{millis}m"), MEMORY: Quantity.of(size)}
         delta = {name: amount for name, amount in amounts.items() if amount.number > 0}
     totals = basis.totals.copy()
@@ -281,7 +279,11 @@ def review_manifest_resizes(
         if why and not basis.options.fail_open:
             message = f"resize rejected: pod {old.namespaced_name}: cannot be checked: {why}"
             answer = replace(answer, allowed=False, reason=ResizeReason.REJECTED, message=message)
-        held = QueueAmounts(*map(max, claim.allocated, claim.requested)) if answer.allowed else claim.allocated
+        held = (
+            QueueAmounts(*map(max, claim.allocated, claim.requested, strict=True))
+            if answer.allowed
+            else claim.allocated
+        )
         totals.add(charge_of_reported(claim._replace(allocated=held), basis.directory))
         yield answer, why
 

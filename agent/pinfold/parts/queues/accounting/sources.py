@@ -14,24 +14,20 @@ watched or reports are untrusted, a report cannot raise a node's total above its
 Callers pass in the time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from operator import ge, sub
-from typing import TypeAlias, TypeVar
 
 from pinfold.model.state import Epoch
 from pinfold.parts.queues.rules.charge import NO_AMOUNTS, UTILITY_NAMESPACES, PodCharge, QueueAmounts, Totals, larger
 from pinfold.parts.queues.rules.tree import QueueTree
 from pinfold.policies.pods.host_workloads import is_host_workload
 
-Stamp: TypeAlias = tuple[Epoch, int]  # epoch and generation, which order a node's reports
-PodCharges: TypeAlias = Mapping[str, PodCharge]  # by pod UID
+type Stamp = tuple[Epoch, int]  # epoch and generation, which order a node's reports
+type PodCharges = Mapping[str, PodCharge]  # by pod UID
 
-_Key = TypeVar("_Key")
 
 UNPLACED = ""  # the node name of unscheduled pods
 
@@ -418,7 +414,7 @@ def _is_charge_at_least(charge: PodCharge, other: PodCharge) -> bool:
     return (
         charge.queue == other.queue
         and (other.preemptible or not charge.preemptible)
-        and all(map(ge, charge.allocated, other.allocated))
+        and all(map(ge, charge.allocated, other.allocated, strict=True))
     )
 
 
@@ -452,12 +448,12 @@ def _cap_charges_to_capacity(
             for own, over, total in zip(surplus, excess, totals, strict=True)
         ]
         if any(cut):
-            allocated = QueueAmounts(*map(sub, pods[uid].allocated, cut))
+            allocated = QueueAmounts(*map(sub, pods[uid].allocated, cut, strict=True))
             found[uid] = pods[uid]._replace(allocated=allocated, requested=allocated)
     return found
 
 
-def remove_from_index(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
+def remove_from_index[Key](index: dict[Key, set[str]], key: Key, uid: str) -> None:
     """Remove a UID from an index, and delete the key if no UIDs remain."""
     members = index[key]
     members.discard(uid)

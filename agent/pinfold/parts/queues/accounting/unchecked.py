@@ -14,8 +14,6 @@ A queue is bounded if it has a limit or quota that applies to the resize. Checks
 stalled watch for more than 5 seconds. It detects a stall within 20 seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

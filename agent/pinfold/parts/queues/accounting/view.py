@@ -4,11 +4,8 @@ A snapshot is built in two steps. The function `capture` only copies the mutable
 blocked while it runs. The function `view_of` then computes everything else from that copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from pinfold.errors import AgentError
 from pinfold.model.pod import Pod
@@ -112,10 +109,7 @@ class Capture:
         )
 
 
-_T = TypeVar("_T")
-
-
-def _filter_by_name(items: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T]:
+def _filter_by_name[T](items: Mapping[str, T], names: Set[str]) -> Mapping[str, T]:
     return items if items.keys() <= names else {name: each for name, each in items.items() if name in names}
 
 

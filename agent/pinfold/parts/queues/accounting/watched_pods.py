@@ -1,7 +1,5 @@
 """Decoding of watched pods into the accountant's compact form. Pods from the same template share objects in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace

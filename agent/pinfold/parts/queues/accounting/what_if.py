@@ -3,8 +3,6 @@
 The gRPC messages have the same JSON form.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -34,8 +32,8 @@ _POD_NOT_FOUND_HINT = (
     "as FILE to `pinfold queues check-resize`, or as oldPod and newPod in a request"
 )
 
-FindPod = Callable[[str], Pod | None]  # by "namespace/name"
-FindLocalPod = Callable[[str], "LocalPod | None"]
+type FindPod = Callable[[str], Pod | None]  # by "namespace/name"
+type FindLocalPod = Callable[[str], LocalPod | None]
 
 
 class QuestionError(BadInputError):

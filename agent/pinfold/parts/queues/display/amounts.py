@@ -1,7 +1,5 @@
 """How the queue table and the queue page show amounts: rounded memory, CPUs, and the scale of a bar."""
 
-from __future__ import annotations
-
 from pinfold.model.text.byte_sizes import format_bytes
 from pinfold.parts.queues.rules.quantities import format_amount
 from pinfold.parts.queues.values import UNLIMITED, QueueShare, ResourceName, ResourceQuantities

@@ -3,8 +3,6 @@
 Amounts are in the scheduler's units (millicores, bytes, devices); -1 is unlimited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from operator import itemgetter

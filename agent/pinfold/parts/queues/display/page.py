@@ -5,8 +5,6 @@ The page is rendered on the server, has no scripts and loads no external resourc
 The light or dark theme follows the browser's preference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -3,12 +3,9 @@
 `width` is the number of columns that the tree must fit in. With None, the tree has all its columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import wraps
-from typing import ParamSpec
 
 from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.model.text.kubelet_texts import write_sentences
@@ -41,7 +38,6 @@ from pinfold.parts.queues.values import (
 from pinfold.policies.pods.requests import SizingOptions, pod_requests
 from pinfold.support.display.table import Cell, FittedTable, TableLayout, Tone, fit_table
 
-_P = ParamSpec("_P")
 _BAR, _BRIEF_BAR = 20, 10  # the width of a bar, in characters
 _MAX_CANDIDATES = 10  # candidate queues shown in a reclaim result
 _HEAD = ("QUEUE", "PRIORITY", "RESOURCE", "")
@@ -59,11 +55,11 @@ _LEGEND = {
 }
 
 
-def _in_cpus(format_lines: Callable[_P, Iterator[str]]) -> Callable[_P, Iterator[str]]:
+def _in_cpus[**P](format_lines: Callable[P, Iterator[str]]) -> Callable[P, Iterator[str]]:
     """Decorate a function whose lines quote the messages of queues and nodes, so that they count CPUs as the tables do."""
 
     @wraps(format_lines)
-    def format_lines_in_cpus(*args: _P.args, **kwargs: _P.kwargs) -> Iterator[str]:
+    def format_lines_in_cpus(*args: P.args, **kwargs: P.kwargs) -> Iterator[str]:
         return (replace_cores_with_cpus(write_sentences(line)) for line in format_lines(*args, **kwargs))
 
     return format_lines_in_cpus

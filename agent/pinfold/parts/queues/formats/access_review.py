@@ -1,7 +1,5 @@
 """JSON encoding of TokenReviews (authentication.k8s.io/v1) and SubjectAccessReviews (authorization.k8s.io/v1)."""
 
-from __future__ import annotations
-
 import base64
 import json
 from dataclasses import dataclass, replace
@@ -113,7 +111,7 @@ def parse_token_expiry(token: str) -> float:
     """Return the Unix time at which a JWT expires, or infinity for any other token. The signature is not checked."""
     try:
         return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
-    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+    except ValueError, LookupError, TypeError, OverflowError, RecursionError:
         return inf
 
 

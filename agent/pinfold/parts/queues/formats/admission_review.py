@@ -9,8 +9,6 @@ exceed the size limit of a pod list.
 Source: k8s.io/api/admission/v1/types.go; recorded requests of kube-apiserver 1.36.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ are optional. Node reports have no claims.
 Source: KAI-Scheduler pkg/common/resources/dra.go and pkg/scheduler/cache/cluster_info.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

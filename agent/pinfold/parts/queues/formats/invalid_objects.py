@@ -4,18 +4,15 @@ An invalid field that the check does not use, such as a weight, must not disable
 accountant needs to know which queues it could affect (`pinfold.parts.queues.accounting.unchecked`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from pinfold.model.pod import Pod
 from pinfold.model.queue import POD_GROUP_ANNOTATION, PriorityClass
 from pinfold.parts.queues.values import PodGroup, Queue
 
 # The fields to keep. None keeps a whole value, and a selection also applies to each element of a list.
-_Selection: TypeAlias = Mapping[str, "_Selection | None"]
+type _Selection = Mapping[str, _Selection | None]
 
 
 def _keys(*names: str) -> dict[str, _Selection | None]:

@@ -7,8 +7,6 @@ The settings include the minimum runtimes `defaultPreemptMinRuntime` and `defaul
 0.19. All of these are off by default.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -64,7 +62,7 @@ def _parse_reclaim_resolve_method(text: str) -> str | None:
     return text if text in ("lca", "queue") else None
 
 
-_Parser = Callable[[str], object]  # returns None for an invalid value
+type _Parser = Callable[[str], object]  # returns None for an invalid value
 _ARGUMENTS: Mapping[str, Mapping[str, _Parser]] = {  # the plugin arguments that affect queues
     "proportion": {
         "kValue": _parse_number,

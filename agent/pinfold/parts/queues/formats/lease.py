@@ -3,8 +3,6 @@
 Fields that leader election does not use, such as labels, annotations and owners, are preserved.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Recognizes the queues and pod groups of schedulers other than KAI-Scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.support.parsing.fields import Field

@@ -3,8 +3,6 @@
 Only their presence is read. Malformed fields count as absent, because the API server rejects them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from pinfold.parts.queues.values import UncheckedConstraint
@@ -13,7 +11,7 @@ _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 _ROOT_CA = "kube-root-ca.crt"  # mounted into every pod, and present in every namespace
 _BACKGROUND_LABEL = "kai.scheduler/background"
-_Object = Mapping[str, object]
+type _Object = Mapping[str, object]
 
 
 def find_unchecked_constraints(pod: _Object) -> tuple[str, ...]:

@@ -4,8 +4,6 @@ A Queue's memory is written in megabytes (10^6 bytes) and converted to bytes; a 
 An omitted number is 0, which is a hard limit. Status amounts are ordinary Kubernetes quantities.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -56,7 +54,7 @@ from pinfold.parts.queues.values import (
     Topology,
 )
 from pinfold.pods.formats.resource_lists import decode_reported
-from pinfold.support.parsing.fields import Field, FieldError, T
+from pinfold.support.parsing.fields import Field, FieldError
 from pinfold.support.parsing.go_durations import duration
 
 QUEUE_API = "scheduling.run.ai/v2"
@@ -280,7 +278,7 @@ class _ObjectCollector:
             gpu_counts=self._filter_by_kind(GPUCount),
         )
 
-    def _filter_by_kind(self, kind: type[T]) -> tuple[T, ...]:
+    def _filter_by_kind[T](self, kind: type[T]) -> tuple[T, ...]:
         return tuple(each for each in self._found if isinstance(each, kind))
 
 

@@ -3,8 +3,6 @@
 Tens of thousands of pods come from a few templates, so the fields that they share are decoded only once.
 """
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -39,7 +37,7 @@ class QueuePods:
         """Decode the pod fields that queues need, and apply the API server's defaults. Raises PodError if the pod is invalid."""
         try:
             found = self._decode_with_cache(document)
-        except (TypeError, ValueError, AttributeError, PodError):
+        except TypeError, ValueError, AttributeError, PodError:
             found = None  # fall back to the full decoder, which reports the error
         if found is not None:
             return found

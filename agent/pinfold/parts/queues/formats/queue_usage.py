@@ -12,8 +12,6 @@ the same priority, and `k` is the kValue. An unknown queue is an error with `--u
 Source of the unit: KAI-Scheduler pkg/scheduler/cache/usagedb/prometheus.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pinfold.parts.queues.values import RESOURCES, ResourceQuantities

@@ -3,13 +3,10 @@
 A warning never rejects an object. The checks that compare several objects are in `pinfold.parts.queues.accounting.mistakes`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
-from typing import TypeAlias
 
 from pinfold.model.text.safe_text import visible
 from pinfold.model.text.spelling import find_similar
@@ -46,8 +43,8 @@ class ObjectWarning:
 
 
 # The known keys of an object. None stands for a value whose content is not checked.
-_Schema: TypeAlias = Mapping[str, "_Schema | None"]
-_Path: TypeAlias = tuple[str, ...]
+type _Schema = Mapping[str, _Schema | None]
+type _Path = tuple[str, ...]
 
 
 def _keys(names: str) -> dict[str, _Schema | None]:

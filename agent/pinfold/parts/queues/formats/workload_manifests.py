@@ -9,8 +9,6 @@ pods of a StatefulSet count at once. A manifest of an unsupported kind makes the
 Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The reclaim rules judge each victim by what its branch has left at that moment. 
 below its bound, and a set of victims needs the priority rule least often if the smallest ones go first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import gcd, inf

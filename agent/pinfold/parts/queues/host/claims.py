@@ -4,8 +4,6 @@ A pod that is allowed is charged at once, as a part of that report, before the n
 spend the same headroom. The charge needs no timeout: the node's next report has the pod as admitted, or asks again, or omits it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from operator import ge
@@ -43,7 +41,9 @@ def answer_claims(
         # The node may already have acted on an earlier answer, so that answer stands.
         before = stored.pods.get(uid) if stored is not None else None
         is_granted = (
-            before is not None and _is_same_queue(before, claim) and all(map(ge, before.allocated, claim.requested))
+            before is not None
+            and _is_same_queue(before, claim)
+            and all(map(ge, before.allocated, claim.requested, strict=True))
         )
         pods[uid] = _granted(pods[uid], claim) if is_granted else pods[uid]._replace(allocated=claim.allocated)
     totals = totals_without(accountant, report.node, observed)
@@ -76,7 +76,9 @@ def _is_same_queue(one: ReportedPod, other: ReportedPod) -> bool:
 
 
 def _granted(pod: ReportedPod, claim: ReportedPod) -> ReportedPod:
-    return claim._replace(allocated=QueueAmounts(*map(max, claim.allocated, claim.requested)), resize=pod.resize)
+    return claim._replace(
+        allocated=QueueAmounts(*map(max, claim.allocated, claim.requested, strict=True)), resize=pod.resize
+    )
 
 
 def to_verdict(

@@ -4,8 +4,6 @@ A pod can run in one of several places, such as the L3 caches that its CPU prefe
 some place are covered. That is not always enough, so the node's own admission has the last word (`RoomNeeded.fits_without`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -29,7 +27,7 @@ from pinfold.reconcile.queue_gate import Victim
 
 _MAX_NODE_SETS = 64  # the sets of several NUMA nodes that are places of their own
 
-Holders = frozenset[str]  # pod UIDs
+type Holders = frozenset[str]  # pod UIDs
 
 
 class Holdings:

@@ -4,12 +4,9 @@ The node's own pods are charged from the state that is being decided, and not fr
 a start therefore count the restored pods, and each admission counts for the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Generic, TypeVar
 
 from pinfold.model.derived import find_changed_keys
 from pinfold.model.occupancy import PendingPod
@@ -40,11 +37,10 @@ from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.queue_gate import QueueVerdict, charged_pod, describe_claim
 
 _RECENT_STATES = 4  # a search alternates between the real state and a few trials
-_V = TypeVar("_V")
-_Entries = dict[tuple[int, Hashable], tuple[Pod, _V]]
+type _Entries[V] = dict[tuple[int, Hashable], tuple[Pod, V]]
 
 
-class PodCache(Generic[_V]):
+class PodCache[V]:
     """Results by the identity of a pod. Thread-safe: a result may be computed twice, but is then the same.
 
     The accountant changes after every report, but rarely in a way that matters to a waiting pod. So each copy of the queues
@@ -53,13 +49,13 @@ class PodCache(Generic[_V]):
     earlier: the cache whose results are still valid. Those that are not used are forgotten by the next one.
     """
 
-    def __init__(self, earlier: PodCache[_V] | None = None) -> None:
-        self._entries: _Entries[_V] = {}
-        self._inherited: _Entries[_V] = {}
+    def __init__(self, earlier: PodCache[V] | None = None) -> None:
+        self._entries: _Entries[V] = {}
+        self._inherited: _Entries[V] = {}
         if earlier is not None:
             self._inherited = earlier._entries or earlier._inherited
 
-    def get(self, pod: Pod, inputs: Hashable, compute: Callable[[], _V]) -> _V:
+    def get(self, pod: Pod, inputs: Hashable, compute: Callable[[], V]) -> V:
         """Return the result for a pod and the other inputs of `compute`."""
         key = (id(pod), inputs)  # keeping the pod prevents the reuse of its ID
         entry = self._entries.get(key)

@@ -6,8 +6,6 @@ With other reclaim options than the agent's, or a job that does not exist, the c
 ignores CPU preferences and systemd units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from pinfold.parts.queues.simulator.cycle import EventKind, JobAnswer, SimulatedEvent
@@ -15,7 +13,7 @@ from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.reclaim_search import VictimPiece
 from pinfold.reconcile.preview import LocalWait
 
-FindLocalWait = Callable[
+type FindLocalWait = Callable[
     [str], LocalWait | None
 ]  # by "namespace/name"; None unless the pod waits on a host that reclaims
 

@@ -1,7 +1,5 @@
 """Applies the reclaim rules to the choices of victims for one reclaimer, and says which queue should lose a pod next."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -20,7 +18,7 @@ from pinfold.parts.queues.rules.reclaim_decision import ReclaimDecision, after_r
 from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.values import ZERO, QueueShares, ResourceQuantities
 
-Choice = tuple[Candidate, ...]
+type Choice = tuple[Candidate, ...]
 
 
 class ReclaimJudge:

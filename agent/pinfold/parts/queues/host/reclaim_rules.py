@@ -1,7 +1,5 @@
 """The reclaim rules for the waiting pods of one host. What does not depend on the pod is computed once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ each NUMA node, L3 cache or core type. It tries other combinations only up to a 
 reached that.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ The quota applies only to non-preemptible workloads.
 Source: KAI-Scheduler plugins/proportion/capacity_policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ KAI-Scheduler charges only its spec. Its infeasible increase stays charged on 1.
 been created. A pod whose queue does not exist is not charged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -91,8 +89,8 @@ def larger(a: PodCharge, b: PodCharge) -> PodCharge:
         a.pod,
         a.queue or b.queue,
         a.preemptible and b.preemptible,
-        QueueAmounts(*map(max, a.allocated, b.allocated)),
-        QueueAmounts(*map(max, a.requested, b.requested)),
+        QueueAmounts(*map(max, a.allocated, b.allocated, strict=True)),
+        QueueAmounts(*map(max, a.requested, b.requested, strict=True)),
     )
 
 
@@ -236,8 +234,8 @@ class QueueTotals:
         fixed = NO_AMOUNTS if part.preemptible else part.allocated
         return replace(
             self,
-            allocated=QueueAmounts(*map(sub, self.allocated, part.allocated)),
-            allocated_non_preemptible=QueueAmounts(*map(sub, self.allocated_non_preemptible, fixed)),
+            allocated=QueueAmounts(*map(sub, self.allocated, part.allocated, strict=True)),
+            allocated_non_preemptible=QueueAmounts(*map(sub, self.allocated_non_preemptible, fixed, strict=True)),
         )
 
 
@@ -352,7 +350,7 @@ class Totals:
 
 def _add_to_sums(sums_by_queue: dict[str, Sequence[int]], queue_name: str, amounts: Sequence[int]) -> None:
     held = sums_by_queue.get(queue_name)
-    total = list(amounts) if held is None else list(map(add, held, amounts))
+    total = list(amounts) if held is None else list(map(add, held, amounts, strict=True))
     if total[-1]:
         sums_by_queue[queue_name] = total
     elif held is not None:

@@ -1,7 +1,5 @@
 """The explanation of a queue decision: one step for each rule that was applied, with its queue, resource and values."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -8,8 +8,6 @@ Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates ov
 processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce

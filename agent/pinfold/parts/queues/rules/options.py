@@ -1,7 +1,5 @@
 """Options of the queue rules: the arguments of KAI's plugin, the KAI release to follow, and pinfold's extensions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

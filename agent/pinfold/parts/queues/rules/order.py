@@ -6,21 +6,18 @@ Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue
 if `queuePriorityInQuotaReclaim` is enabled (docs/optional/queues.md).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cmp_to_key
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.queues.rules.quantities import allocatable_share, fits, minus, over_fair_share, plus
 from pinfold.parts.queues.rules.tree import ancestry
 from pinfold.parts.queues.values import UNLIMITED, ZERO, QueueShare, QueueShares, ResourceQuantities
 
-_T = TypeVar("_T")
 _NO_SHARE_FACTOR = 1000.0  # as in KAI: the multiplier for the usage of a resource whose allocatable share is 0
 
 
@@ -173,17 +170,17 @@ def in_order(contenders: Iterable[Contender], total: ResourceQuantities, options
     return [each for _, each in sorted(standings, key=cmp_to_key(compare_sort_keys))]
 
 
-def jobs_in_order(
-    jobs: Iterable[tuple[_T, str, ResourceQuantities]],
+def jobs_in_order[T](
+    jobs: Iterable[tuple[T, str, ResourceQuantities]],
     shares: QueueShares,
     total: ResourceQuantities,
     options: QueueOptions,
-) -> Iterator[_T]:
+) -> Iterator[T]:
     """Yield jobs in scheduling order, as long as none of them starts. At each level of the tree, the first queue has the turn.
 
     jobs: each job with its queue and request, in the order that applies within a queue. Jobs of unknown queues come last.
     """
-    waiting: dict[str, deque[tuple[_T, ResourceQuantities]]] = {}
+    waiting: dict[str, deque[tuple[T, ResourceQuantities]]] = {}
     for job, queue, request in jobs:
         waiting.setdefault(queue if queue in shares else "", deque()).append((job, request))
     unknown = waiting.pop("", ())

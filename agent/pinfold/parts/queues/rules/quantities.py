@@ -3,8 +3,6 @@
 Source: KAI-Scheduler plugins/proportion/resource_share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pinfold.model.quantity import Quantity
@@ -93,7 +91,7 @@ def allocatable(deserved: float, limit: float, fair_share: float) -> float:
 
 def allocatable_share(share: QueueShare) -> ResourceQuantities:
     """Return a queue's allocatable share of each resource: the larger of its fair share and its quota, capped at its limit."""
-    return ResourceQuantities(*map(allocatable, share.queue.deserved, share.queue.limit, share.fair_share))
+    return ResourceQuantities(*map(allocatable, share.queue.deserved, share.queue.limit, share.fair_share, strict=True))
 
 
 def over_fair_share(share: QueueShare) -> bool:

@@ -10,8 +10,6 @@ A queue is within its quota only if its CPU, memory and GPUs all are.
 Source: KAI-Scheduler plugins/proportion/reclaimable, and its design of in-quota reclaim by queue priority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -7,8 +7,6 @@ KAI's design document argues that in-quota reclaim by queue priority never loops
 evicted under that strategy, and the reclaiming queue's limit is at least its quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

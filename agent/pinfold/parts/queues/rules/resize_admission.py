@@ -11,8 +11,6 @@ Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of i
 differ, this module follows the code. Checking pod-level requests is a pinfold extension.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

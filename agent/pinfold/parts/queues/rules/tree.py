@@ -3,13 +3,11 @@
 A queue is invalid if it has a missing parent, a cycle of parents or an invalid number.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pinfold.parts.queues.values import MAX_AMOUNT, RESOURCES, UNLIMITED, Queue
 
@@ -64,15 +62,12 @@ class _HasParent(Protocol):
     def parent(self) -> str: ...
 
 
-_Q = TypeVar("_Q", bound=_HasParent)
-
-
-def ancestry(queues: Mapping[str, _Q], name: str) -> list[_Q]:
+def ancestry[Q: _HasParent](queues: Mapping[str, Q], name: str) -> list[Q]:
     """Return the named entry of `queues` and its ancestors from leaf to root, stopping at a missing parent or a cycle.
 
     The result is empty for an unknown name.
     """
-    path: dict[str, _Q] = {}
+    path: dict[str, Q] = {}
     while name not in path and (queue := queues.get(name)) is not None:
         path[name] = queue
         name = queue.parent

@@ -1,11 +1,9 @@
 """Resolution of a pod's pod group, queue and preemptibility, as in KAI-Scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from pinfold.model.pod import Container, ContainerStatus, Pod, PodStatus, ResourceList, ResourceRequirements, maximum
 from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, SCHEDULER_NAME, Preemptibility, PriorityClass
@@ -14,7 +12,7 @@ from pinfold.policies.pods.kai import NON_PREEMPTIBLE_PRIORITY, is_queue_annotat
 from pinfold.policies.pods.requests import RESIZE_PENDING
 
 DEFAULT_PRIORITY = 50  # used if neither the named class nor a global default exists
-GroupKey: TypeAlias = tuple[str, str]  # namespace and name of a pod group
+type GroupKey = tuple[str, str]  # namespace and name of a pod group
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +64,6 @@ class Directory:
         return cls(*directory, {each.name: each for each in topologies})
 
 
-_T = TypeVar("_T")
 _NO_RESOURCES: ResourceList = {}
 _LABELS = ("priorityClassName", "training.kubeflow.org/job-role", "ray.io/node-type")
 
@@ -87,10 +84,10 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     kept_labels: the label keys to retain in addition to KAI's own.
     """
 
-    def deduplicate(value: _T, key: object) -> _T:
+    def deduplicate[T](value: T, key: object) -> T:
         place = hash(key)
         if (found := shared.get(place)) == value:
-            same: _T = found
+            same: T = found
             return same
         shared[place] = value
         return value
@@ -144,7 +141,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     )
 
 
-def filter_queue_labels(labels: Mapping[str, _T], extra_keys: Collection[str]) -> dict[str, _T]:
+def filter_queue_labels[T](labels: Mapping[str, T], extra_keys: Collection[str]) -> dict[str, T]:
     """Return the pod labels that queue accounting uses: KAI's labels, plus the keys in `extra_keys`."""
     return {
         key: value
@@ -153,7 +150,7 @@ def filter_queue_labels(labels: Mapping[str, _T], extra_keys: Collection[str]) -
     }
 
 
-def filter_queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
+def filter_queue_annotations[T](annotations: Mapping[str, T]) -> dict[str, T]:
     """Return the pod annotations that queue accounting uses."""
     return {key: value for key, value in annotations.items() if is_queue_annotation(key)}
 

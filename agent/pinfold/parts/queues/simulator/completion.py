@@ -8,8 +8,6 @@ has all classes of a cluster, which `system-cluster-critical` indicates.
 Source: KAI-Scheduler pkg/podgrouper/pod_controller.go, deployments/kai-scheduler/templates/priorityclasses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import count

@@ -15,8 +15,6 @@ a victim can stay, move, or take the capacity back. A queue's own minimum runtim
 Source: KAI-Scheduler pkg/scheduler/actions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

@@ -6,8 +6,6 @@ increase is not counted against limits and quotas again. KAI-Scheduler does this
 Source: KAI-Scheduler pkg/scheduler/actions/common/deferredresize.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pinfold.parts.queues.rules.reclaim import Reclaimer, can_reclaim

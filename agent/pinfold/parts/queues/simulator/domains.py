@@ -6,16 +6,13 @@ fullest domain comes first.
 Source: KAI-Scheduler plugins/topology.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
-from typing import TypeAlias
 
 from pinfold.parts.queues.rules.quantities import summed
 from pinfold.parts.queues.simulator.room import WHOLE, Among, JobPod, Room
 from pinfold.parts.queues.values import ResourceQuantities
 
-_Domain: TypeAlias = Sequence[str]
+type _Domain = Sequence[str]
 
 _LACKING = 1000.0  # as in KAI: the utilization score of a domain that has none of a requested resource free
 _RANKS = 10  # as in KAI: the number of distinct ranks that nodes can receive from their topology domain

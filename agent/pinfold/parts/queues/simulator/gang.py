@@ -7,11 +7,8 @@ minimums form its non-preemptible core.
 Source: KAI-Scheduler pkg/scheduler/api/podgroup_info (allocation_info.go, eviction_info.go), plugins/subgrouporder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 from pinfold.parts.queues.simulator.domains import domains
 from pinfold.parts.queues.simulator.room import Among, JobPod, Room
@@ -43,7 +40,7 @@ class Gang:
             yield from part.all_parts()
 
 
-Levels: TypeAlias = Callable[[str, str], tuple[str, ...]]  # the node labels down to a level of a topology
+type Levels = Callable[[str, str], tuple[str, ...]]  # the node labels down to a level of a topology
 
 
 def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level else ()) -> Gang:

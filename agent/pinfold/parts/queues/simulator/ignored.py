@@ -1,7 +1,5 @@
 """Detection of scheduling constraints that the simulation ignores, and that could change the real outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 

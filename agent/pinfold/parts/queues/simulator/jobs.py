@@ -5,8 +5,6 @@ and are evicted in the reverse order.
 Source: KAI-Scheduler pkg/scheduler/api/podgroup_info.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Source: KAI-Scheduler pkg/scheduler/k8s_internal/predicates, api/node_info.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -15,8 +15,6 @@ Source: KAI-Scheduler pkg/podgrouper (defaultgrouper, job, deployment, statefuls
 a group is decided in `pinfold.parts.queues.simulator.completion`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 

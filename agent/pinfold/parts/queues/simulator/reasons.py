@@ -3,8 +3,6 @@
 Each explanation names the deciding condition and its values.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ ancestors. Victims that turn out to be unnecessary are then restored. The schedu
 `solver`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf

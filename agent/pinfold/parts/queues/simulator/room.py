@@ -12,8 +12,6 @@ If no nodes are known, the cluster is treated as one node. Among the nodes that 
 Source: KAI-Scheduler plugins gpusharingorder, nodeavailability, resourcetype, nodeplacement.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -21,7 +19,7 @@ from copy import copy
 from itertools import groupby
 from math import floor, inf
 from operator import itemgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from pinfold.parts.queues.rules.quantities import minus, plus, summed
 from pinfold.parts.queues.simulator import shared_gpus
@@ -31,8 +29,8 @@ from pinfold.parts.queues.values import ZERO, ResourceQuantities
 
 WHOLE = ""  # the name of the single virtual node of a cluster whose nodes are not known
 
-Among: TypeAlias = Mapping[str, int]  # the candidate nodes with their ranks; the lowest rank is preferred
-_Size: TypeAlias = tuple[object, ...]  # a cache key: a pod's request and its node requirements
+type Among = Mapping[str, int]  # the candidate nodes with their ranks; the lowest rank is preferred
+type _Size = tuple[object, ...]  # a cache key: a pod's request and its node requirements
 _NO_FACTS = NodeFacts()
 
 

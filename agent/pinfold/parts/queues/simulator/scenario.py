@@ -5,8 +5,6 @@ are evicted. If a victim is scheduled before the job and takes the freed resourc
 Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

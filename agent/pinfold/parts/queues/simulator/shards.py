@@ -4,8 +4,6 @@ A SchedulingShard selects objects by the value of the partition label. A shard w
 that do not have the label. Source: KAI-Scheduler pkg/scheduler/conf, pkg/operator/operands/scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -4,13 +4,10 @@ Fractions are bin-packed: a pod uses the fullest shared GPU on which it fits, or
 Source: KAI-Scheduler pkg/scheduler/gpu_sharing, plugins/gpupack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import floor
-from typing import TypeAlias
 
-Parts: TypeAlias = Mapping[str, float]  # the used fraction of each shared device
+type Parts = Mapping[str, float]  # the used fraction of each shared device
 
 NOISE = 1e-6  # tolerance, because float sums of hundredths are not exact
 

@@ -1,7 +1,5 @@
 """The simulation of scheduling cycles on a snapshot, until nothing changes or a state repeats."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """A snapshot of a cluster built from its objects: the queue tree, queue usage, fair shares and jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 

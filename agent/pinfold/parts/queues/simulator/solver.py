@@ -7,12 +7,9 @@ job fit and that the scheduler action allows.
 Source: KAI-Scheduler pkg/scheduler/actions/common/solvers, plugins/nodelocalgreedy, plugins/multinodegang.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from itertools import accumulate, chain, tee
-from typing import TypeAlias
 
 from pinfold.parts.queues.simulator.reclaim_search import VictimPiece
 from pinfold.parts.queues.simulator.room import JobPod, Room
@@ -20,9 +17,9 @@ from pinfold.parts.queues.simulator.scenario import Outcome, Session, play
 from pinfold.parts.queues.simulator.turns import Work
 from pinfold.parts.queues.values import ZERO
 
-_Victims: TypeAlias = list[VictimPiece]
-Precheck: TypeAlias = Callable[[Sequence[JobPod], Sequence[VictimPiece]], bool]
-_Pass: TypeAlias = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Iterator[_Victims]]
+type _Victims = list[VictimPiece]
+type Precheck = Callable[[Sequence[JobPod], Sequence[VictimPiece]], bool]
+type _Pass = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Iterator[_Victims]]
 
 
 class Solver:

@@ -6,8 +6,6 @@ this problem. Only GPUs are compared. KAI-Scheduler does this only if a shard se
 Source: KAI-Scheduler docs/developer/designs/steady-fair-share-reclaim.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

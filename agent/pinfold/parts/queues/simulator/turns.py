@@ -5,8 +5,6 @@ age, then by name. Victims are selected in the reverse order.
 Source: KAI-Scheduler pkg/scheduler/actions/utils/job_order_by_queue.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from copy import copy
 from heapq import heapify, heappop, heappush

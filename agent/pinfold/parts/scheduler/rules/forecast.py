@@ -9,14 +9,11 @@ In scope `container`, more room can move a pod's first container to the NUMA nod
 terminating pods, but not a pod that ends without notice just after the binding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property
 from math import inf
-from typing import TypeVar
 
 from pinfold.model.cpuset import node_mask, union
 from pinfold.model.device_counts import CountedDevices, count_by_nodes
@@ -50,7 +47,6 @@ PREEMPTING = "pinfold: the room is kept for a preempting pod (wait)"
 _NEW = "new"  # the UID of the pod to place
 _MAX_ORDERS = 32
 _MAX_PERMUTED = 3  # if more pods end, only the first of them is varied
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,7 +364,7 @@ class Forecast:
         return left + SPLIT_WASTE * flaws
 
 
-def _distinct(values: Sequence[_T]) -> list[_T]:
+def _distinct[T](values: Sequence[T]) -> list[T]:
     return [each for index, each in enumerate(values) if each not in values[:index]]
 
 

@@ -1,7 +1,5 @@
 """Pods that need a node, and the records that the scheduler extender keeps about them between the scheduler's calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

@@ -12,8 +12,6 @@ Very large nodes cannot publish all details. The extender preempts no pod on a n
 node with hundreds of device resources can exceed the size limit of its annotations, and then gets no pinned pods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime

@@ -5,8 +5,6 @@ fullest on which two CPUs stay free wins. The fullest of all wins from 70%, from
 whole cluster has 70%.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A copy of an agent's state, rebuilt from its report. Pods are admitted and released by the agent's own `decide`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

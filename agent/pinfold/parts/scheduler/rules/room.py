@@ -1,7 +1,5 @@
 """Judges a node by counts alone, which takes microseconds. A rejection is certain, but a fit is not."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

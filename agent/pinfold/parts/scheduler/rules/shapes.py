@@ -1,7 +1,5 @@
 """Reduces a pod to its shape: the fields that determine its allocation. Equal pods share one shape, and so their results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field

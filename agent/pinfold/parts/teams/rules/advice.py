@@ -1,7 +1,5 @@
 """What the node's report, `pinfold explain` and `pinfold queues` say about the waiting pods. Nothing here decides."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

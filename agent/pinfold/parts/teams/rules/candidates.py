@@ -1,7 +1,5 @@
 """Which of the node's pods can be evicted for a waiting pod, and why the others cannot. The queues choose among the former."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """How far each saved eviction has come, and how long its record is kept. reclaim.py decides on new evictions."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The admission handler that applies the queues' limits, order and reclaims to the manifest pods."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 

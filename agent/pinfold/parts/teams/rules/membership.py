@@ -16,8 +16,6 @@ and does not wait behind other pods. With a separate accountant, an edit that re
 has ended, and running pods are checked again at least once per heartbeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol

@@ -12,8 +12,6 @@ resize is never held back. An invalid pod, or a pin whose unit is deleted or mas
 requests nothing from its queue. A restart of the agent resets the waiting times. A separate accountant holds no pod back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

@@ -8,8 +8,6 @@ KAI-Scheduler's rules can loop: a victim may be allowed to evict its reclaimer. 
 a manifest or a queue changes. Without new input, each pod reclaims at most once, and so evictions come to an end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

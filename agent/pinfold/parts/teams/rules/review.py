@@ -6,8 +6,6 @@ restart of the agent.
 A queue that is duplicated, or has no `resources` or a negative bound, cannot lift a rejection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Trial admissions of a manifest pod on a node from which some pods are gone."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

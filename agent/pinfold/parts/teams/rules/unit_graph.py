@@ -27,8 +27,6 @@ already stopped. `systemctl disable` does, and for a unit that is not enabled, `
 boot.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -44,7 +42,7 @@ SYSTEM_UNITS = frozenset(
     }
 )
 AGENT_UNIT = "pinfold.service"
-Names = frozenset[str]
+type Names = frozenset[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

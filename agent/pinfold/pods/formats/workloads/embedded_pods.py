@@ -9,8 +9,6 @@
 `pinfold.pods.formats.workloads.operator_pods` builds the pods of the few kinds that describe them in another way.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

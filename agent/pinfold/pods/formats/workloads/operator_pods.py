@@ -6,14 +6,12 @@ managers, or `job.parallelism` divided by the task slots.
 Sources: the API types of Kubeflow Trainer, Kubeflow's Spark operator and KServe; "Running Spark on Kubernetes".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from fractions import Fraction
 from math import ceil
-from typing import Any, TypeAlias
+from typing import Any
 
 from pinfold.model.quantity import Quantity
 from pinfold.pods.formats.resource_lists import decode_resources
@@ -34,8 +32,8 @@ from pinfold.pods.formats.workloads.embedded_pods import (
 from pinfold.pods.formats.workloads.workload_kinds import KSERVE, RAY, TRAINER, decode_count, is_trainer_job
 from pinfold.support.parsing.fields import Field, FieldError
 
-Found: TypeAlias = EmbeddedPod | UnknownPods
-Workloads: TypeAlias = Mapping[tuple[str, str], Level]  # by kind and name
+type Found = EmbeddedPod | UnknownPods
+type Workloads = Mapping[tuple[str, str], Level]  # by kind and name
 
 _FLINK_MAIN = "flink-main-container"
 _SPARK = "sparkoperator.k8s.io"

@@ -4,8 +4,6 @@
 (`pinfold.pods.formats.manifests`). Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Decodes a workload's replicas from its controller and from the pods of its namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pinfold.pods.formats.node_pods import get_controller

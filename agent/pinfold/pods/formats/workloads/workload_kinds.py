@@ -14,14 +14,11 @@ that field `replicas`. Sources: the API types and controllers of KubeRay, JobSet
 | others, such as PyTorchJob, MPIJob, AppWrapper, Rollout and Volcano's Job | the product of the counts around the template |
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import zip_longest
 from math import prod
-from typing import TypeAlias
 
 from pinfold.pods.formats.workloads.embedded_pods import EmbeddedPod, Level, has_containers, has_resources
 from pinfold.support.parsing.fields import Field
@@ -31,7 +28,7 @@ TRAINER = "trainer.kubeflow.org"
 KNATIVE = "serving.knative.dev"
 KSERVE = "serving.kserve.io"
 _TRAINING_RUNTIMES = ("TrainingRuntime", "ClusterTrainingRuntime")
-Count: TypeAlias = tuple[int, str]  # a number, and the field that states it
+type Count = tuple[int, str]  # a number, and the field that states it
 
 _MAX_COUNT = 2**31 - 1
 # in a level without `replicas`

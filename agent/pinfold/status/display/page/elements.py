@@ -1,7 +1,5 @@
 """The HTML elements and attributes that several sections of the status page use."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pinfold.model.cpuset import CPUSet

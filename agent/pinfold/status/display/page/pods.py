@@ -1,7 +1,5 @@
 """Renders the pods of the status page with one line each: the pinned pods, the waiting ones, and the shared ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from pinfold.model.cpuset import CPUSet

@@ -1,7 +1,5 @@
 """Renders the rejected pods of the status page in a few lines each, so that the CPU map stays in view."""
 
-from __future__ import annotations
-
 from pinfold.model.status_keys import RejectedPodEntry, Status
 from pinfold.model.text.verdicts import format_cause
 from pinfold.status.display.page.elements import (

@@ -1,7 +1,5 @@
 """Renders the active resizes of the status page, with their old and new sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from pinfold.explain.display.size_changes import describe_size_changes

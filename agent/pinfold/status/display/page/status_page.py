@@ -5,8 +5,6 @@ script replaces the content when it changes. Without JavaScript, the page reload
 their CPUs in `data-cpus`, which the script uses for highlighting.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 CPU colors come from the topology diagram (`pinfold.topology.display.svg`), so the legend always matches it.
 """
 
-from __future__ import annotations
-
 from pinfold.status.display.page import topology_map
 from pinfold.topology.display.svg import owner_fills
 

@@ -4,8 +4,6 @@ Unlike the diagram of `pinfold.topology.display.svg`, the map fills any width an
 a small SVG element, so that its CPUs have the diagram's classes, colors and tooltips.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from pinfold.model.cpuset import CPUSet

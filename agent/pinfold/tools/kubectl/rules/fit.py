@@ -3,8 +3,6 @@
 Node-level scheduler filters run first. The kubelet's check of allocatable resources runs last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

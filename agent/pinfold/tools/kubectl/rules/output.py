@@ -1,7 +1,5 @@
 """The results of `kubectl pinfold` as Kubernetes-style objects, and as table rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

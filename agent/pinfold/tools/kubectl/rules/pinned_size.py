@@ -4,8 +4,6 @@ A status annotation outlives what it describes: it still says `Pinned` after a r
 has acted. So it counts only for the generation of the spec, and the container IDs, that it names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf

@@ -3,8 +3,6 @@
 The annotation is not trusted if the agent's data is stale.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decodes the workloads in a manifest file into pod templates with their scheduling constraints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

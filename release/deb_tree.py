@@ -42,7 +42,7 @@ def install(root: Path, machine: str) -> None:
         own = _build_wheel(work)
         for job in jobs:
             job.result()
-        unpack([own, *(wheel for python in PYTHONS for wheel in sorted((work / python).glob("*.whl")))], site)
+        unpack([own, *(*sorted((work / python).glob("*.whl")) for python in PYTHONS)], site)
     for python in PYTHONS:
         (prefix / f"lib/python{python}").mkdir(parents=True)
         (prefix / f"lib/python{python}/site-packages").symlink_to("../../site-packages")

@@ -83,7 +83,7 @@ def main() -> None:
     parser.add_argument("--upgrade", action="store_true", help="move every package to its newest allowed version")
     previous = "" if parser.parse_args().upgrade else LOCK.read_text(encoding="utf-8")
     sections = declared()
-    remaining = _resolve([each for requirements in sections.values() for each in requirements], previous)
+    remaining = _resolve([*requirements for requirements in sections.values()], previous)
     everything, text = "".join(remaining.values()), HEADER
     for section, requirements in sections.items():
         text += f"\n# [{section}]\n" + "".join(remaining.pop(name, "") for name in _resolve(requirements, everything))

@@ -117,7 +117,7 @@ def enumerate_all(node: Node) -> reference_merge.Providers:
 
 def rows(scale: Scale) -> Iterator[Row]:
     for nodes in scale.pick(NODE_COUNTS, (2, 16)):
-        found = [each for busy in (False, True) for ask in REQUEST_SIZES for each in case(nodes, busy, ask, scale)]
+        found = [*case(nodes, busy, ask, scale) for busy in (False, True) for ask in REQUEST_SIZES]
         yield from found
         worst = max((row.measured for row in found), key=lambda figure: figure.p50)
         target = Target("p50 < 20 ms", "p50", LIMIT_MS) if nodes in BUDGET else None

@@ -88,7 +88,7 @@ def _summarize(steps: Sequence[Step]) -> _Figures:
 
 
 def _list_starts(steps: Iterable[Step]) -> list[PinnedStart]:
-    return [start for step in steps for start in step.starts]
+    return [*step.starts for step in steps]
 
 
 def _compare(variant: Variant, now: _Figures, before: _Figures) -> Iterator[Row]:

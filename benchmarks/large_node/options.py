@@ -1,7 +1,7 @@
 """The size of the node, the agent's settings, and the phases of one run."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
@@ -96,5 +96,5 @@ class Options:
     source: Path = ROOT
     wait_seconds: float | None = None
     preload: Path | None = None
-    environment: Mapping[str, str] = field(default_factory=dict)
+    environment: Mapping[str, str] = frozendict()
     uses_launcher: bool = True

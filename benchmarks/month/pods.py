@@ -67,7 +67,7 @@ class Pod:
     is_running: bool = False
     pages: list[int] = field(default_factory=lambda: [0, 0])  # MiB by NUMA node
     name: str = ""  # if it is not the UID
-    metadata: Mapping[str, Any] = field(default_factory=dict)  # its labels and its owner
+    metadata: Mapping[str, Any] = frozendict()  # its labels and its owner
     resized_at: float = 0.0  # when the autoscaler last sent it a size
     has_resize_error: bool = False  # the kubelet cannot lower its memory limit
     is_ending: bool = False

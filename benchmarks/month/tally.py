@@ -51,7 +51,7 @@ class Tally:
     longest_marked_hours: float = 0.0  # of a running pod that an eviction could help
     down_database_hours: float = 0.0
     longest_down_hours: float = 0.0
-    _true_since: Mapping[str, float] = field(default_factory=dict)  # by alert
+    _true_since: Mapping[str, float] = frozendict()  # by alert
 
     @property
     def unpinned_database_hours(self) -> float:

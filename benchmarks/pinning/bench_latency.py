@@ -56,7 +56,7 @@ def rows(scale: Scale) -> Iterator[Row | Curve]:
         rounds, version = _measure(scale.pick(5, 1), scale.pick(5.0, 0.1), settle_seconds=scale.pick(0.5, 0.0))
     except pytest.skip.Exception as reason:
         raise CannotRunError(str(reason)) from reason
-    pooled = {scenario: sorted(value for each in found for value in each) for scenario, found in rounds.items()}
+    pooled = {scenario: sorted(*each for each in found) for scenario, found in rounds.items()}
     for scenario, latencies in pooled.items():
         yield Row(scenario.name, Figure.of(latencies))
     for scenario, latencies in pooled.items():

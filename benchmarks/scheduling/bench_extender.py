@@ -112,7 +112,7 @@ class _APIServer:
         elif "limit" in asked.query:
             first = int(asked.query.get("continue", 0))
             end = min(first + 500 // (_PODS_PER_NODE if kind == "Pod" else 1), len(self.names))
-            items = ",".join(item for number in range(first, end) for item in self._list(kind, number))
+            items = ",".join(*self._list(kind, number) for number in range(first, end))
             metadata = json.dumps({"resourceVersion": "1", "continue": str(end) if end < len(self.names) else ""})
             answer.raw(f'{{"kind":"{kind}List","metadata":{metadata},"items":[{items}]}}'.encode())
         else:

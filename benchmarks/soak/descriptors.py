@@ -24,7 +24,7 @@ class DescriptorCounts:
     @property
     def by_kind(self) -> dict[str, list[int]]:
         """The counts at all quiet points, for each kind."""
-        kinds = sorted({kind for point in self.points for kind in point})
+        kinds = sorted({*point for point in self.points})
         return {kind: [point.get(kind, 0) for point in self.points] for kind in kinds}
 
     @property

@@ -95,7 +95,7 @@ def soak(scale: Scale, seed: int = 1) -> Part:
             MachineNote.now(),
             time.monotonic() - began,
             done,
-            [each for one in series for each in one.trends(scale.warm_up)],
+            [*one.trends(scale.warm_up) for one in series],
             {
                 "agent": log_kinds(agent.log().splitlines(), churn.done, CAUSES),
                 "accountant": log_kinds(

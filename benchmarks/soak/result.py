@@ -1,7 +1,7 @@
 """The results of a soak test, as text and as JSON."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.harness.machine import MachineNote
@@ -31,9 +31,9 @@ class Part:
     seconds: float
     done: Mapping[str, int]
     trends: Sequence[Trend]
-    logs: Mapping[str, Sequence[LogKind]] = field(default_factory=dict)
-    idle: Mapping[str, Cost] = field(default_factory=dict)
-    cpu: Mapping[str, float] = field(default_factory=dict)
+    logs: Mapping[str, Sequence[LogKind]] = frozendict()
+    idle: Mapping[str, Cost] = frozendict()
+    cpu: Mapping[str, float] = frozendict()
     wrong: Sequence[str] = ()
     notes: Sequence[str] = ()
     descriptors: Sequence[DescriptorCounts] = ()

@@ -50,7 +50,7 @@ def describe_program(command: click.Command, name: str, index: str = "", common_
 
 def _common_options(contexts: list[click.Context], shared: list[_OptionRow]) -> list[_OptionRow]:
     """Return the options that many commands have. Of those with the same name, only the most frequent one counts."""
-    counts = Counter(row for each in contexts for row in _option_rows(each))
+    counts = Counter(*_option_rows(each) for each in contexts)
     by_name: dict[str, _OptionRow] = {}
     for row, count in counts.most_common():
         if count >= _COMMON_FROM and row not in shared:

@@ -38,9 +38,8 @@ def _describe(file: FileDescriptorProto) -> str:
         for each in file.source_code_info.location
     }
     messages = (
-        part
+        *_message(file.package, message, (FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index), comments)
         for index, message in enumerate(file.message_type)
-        for part in _message(file.package, message, (FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index), comments)
     )
     services = (comments[FileDescriptorProto.SERVICE_FIELD_NUMBER, index] for index in range(len(file.service)))
     methods = table(("Method", "Request", "Response", "Description"), _methods(file, comments))

@@ -307,9 +307,7 @@ def format_pod_table(
     """
     status = attach_measurements_to_pods(without_rejected_edits(status))
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
-    rows: list[dict[str, str | Cell]] = [
-        row for pod in status["pods"] for row in _build_pod_table_rows(pod, nodes, now)
-    ]
+    rows: list[dict[str, str | Cell]] = [*_build_pod_table_rows(pod, nodes, now) for pod in status["pods"]]
     rows += [
         {
             "POD": _format_namespaced_name(pod),
@@ -409,7 +407,7 @@ def _list_shared_pool_reasons(pod: PodEntry, *, per_container: bool) -> list[str
     # a container in a pod shared pool is pinned, and its row says so
     unpinned = [container for container in pod["containers"] if container["isolation"] != Isolation.POD]
     reasons = [each["whyShared"] for each in unpinned] if per_container else [pod["whyShared"]]
-    warnings = [text for mark in list_marks(pod) for text in (mark["message"], describe_finding(mark))]
+    warnings = [*(mark["message"], describe_finding(mark)) for mark in list_marks(pod)]
     return [each for each in dict.fromkeys(reasons) if each and each not in warnings]
 
 

@@ -8,7 +8,7 @@ import difflib
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
@@ -45,7 +45,7 @@ class LoadedConfig:
     """
 
     config: Config
-    origins: Mapping[str, str] = field(default_factory=dict)
+    origins: Mapping[str, str] = frozendict()
     warnings: tuple[str, ...] = ()  # files and keys that have no effect, probably by mistake
     own: frozenset[str] = frozenset()
     inherited: frozenset[str] = frozenset()

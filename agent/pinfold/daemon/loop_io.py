@@ -59,6 +59,6 @@ class LoopOutputs:
     after_release: Callable[[State], Sequence[str]] = lambda state: ()
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
     # by the name of a part: returns its problems that do not affect readiness
-    problem_sources: Mapping[str, Callable[[], Sequence[Problem]]] = field(default_factory=dict)
+    problem_sources: Mapping[str, Callable[[], Sequence[Problem]]] = frozendict()
     page: str = ""  # the URL of the status page
     describe_replacement: Callable[[PodRecord], str] = lambda record: ""  # for the Event of a pod that waits

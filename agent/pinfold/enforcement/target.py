@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, dataclass, fields, replace
 from functools import cached_property
 from operator import attrgetter
 
@@ -44,9 +44,9 @@ class EnforcementTarget:
     allocatable_cpu_millis: int | None = None
     tolerance_bytes: int = 0  # `state.memoryTolerance`
     stopped: frozenset[str] = frozenset()  # the UIDs of the terminating pods that have no running container
-    overrides: Mapping[CgroupKey, Settings] = field(default_factory=dict)  # on top of the settings of a released node
+    overrides: Mapping[CgroupKey, Settings] = frozendict()  # on top of the settings of a released node
     # by UID: the pods whose reported sizes are not saved
-    unsaved: Mapping[str, PodRecord] = field(default_factory=dict)
+    unsaved: Mapping[str, PodRecord] = frozendict()
     initializing: frozenset[str] = frozenset()  # see `CgroupOptions`
 
     @cached_property

@@ -100,7 +100,7 @@ class IsolationResult:
     """The outcome of one host isolation pass."""
 
     # the parts that were isolated or restored
-    parts: Mapping[IsolationTarget, TargetIsolationResult] = field(default_factory=dict)
+    parts: Mapping[IsolationTarget, TargetIsolationResult] = frozendict()
     written: Sequence[AffinityWrite] = ()
     record_error: HostRecordError | None = None
     layout: HostLayout | None = None  # None if the cgroups or the units were not read

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
 
@@ -67,7 +67,7 @@ class UnitSettings:
 
     settings: Sequence[Confinement] = ()
     directories: Sequence[str] = ()  # where a change can alter the settings
-    errors: Mapping[str, UnknownUnitsError] = field(default_factory=dict)  # by file or unit
+    errors: Mapping[str, UnknownUnitsError] = frozendict()  # by file or unit
     error: UnknownUnitsError | None = None  # set if most units are unknown
 
 

@@ -87,7 +87,7 @@ class IncrementalCache[K, V]:
         if context is not self._context and context != self._context:
             values = {key: compute(key) for key in keys}
         else:
-            stale = [key for pair in zip(self._inputs, inputs, strict=True) for key in find_changed_keys(*pair)]
+            stale = [*find_changed_keys(*pair) for pair in zip(self._inputs, inputs, strict=True)]
             values = self._values.copy() if stale else self._values
             for key in dict.fromkeys(stale):
                 if key in keys:

@@ -16,10 +16,10 @@ type UnpinnedCPUs = Mapping[str, Mapping[int, int]]
 class PodDevices:
     """The devices of one pod. `containers` is empty for a pod without NUMA-local devices on a node that has some."""
 
-    containers: Mapping[str, DeviceNodes] = field(default_factory=dict)  # name -> its devices
+    containers: Mapping[str, DeviceNodes] = frozendict()  # name -> its devices
     allocatable: DeviceNodes = field(default_factory=dict)  # all devices on the node, allocated or not
     # The remaining fields only break ties.
-    unpinned: Mapping[int, int] = field(default_factory=dict)  # the node's total of `UnpinnedCPUs`
+    unpinned: Mapping[int, int] = frozendict()  # the node's total of `UnpinnedCPUs`
     claimed_nodes: NodeMask = 0  # those of the pod's claimed devices, if `containers` omits them
 
 
@@ -27,7 +27,7 @@ class PodDevices:
 class NodeDevices:
     """The devices on this node, as last reported by the kubelet and the API server. CPU tokens do not count as devices."""
 
-    pods: Mapping[str, Mapping[str, DeviceNodes]] = field(default_factory=dict)  # by UID; only pods with devices
+    pods: Mapping[str, Mapping[str, DeviceNodes]] = frozendict()  # by UID; only pods with devices
     allocatable: DeviceNodes | None = None  # all devices, allocated or not; None if unknown
     answering: bool = (
         False  # whether the kubelet can be expected to respond; if not, pods do not wait for their devices
@@ -37,13 +37,13 @@ class NodeDevices:
     error: str = ""  # why the devices cannot be read now
     # UID -> the Unix time at which its wait for devices began, if that is later than its admission
     wait_began: Mapping[str, float] = field(default_factory=dict, compare=False)
-    tokens: Mapping[str, frozenset[str]] = field(default_factory=dict)  # their IDs by UID; "" for unknown pods
+    tokens: Mapping[str, frozenset[str]] = frozendict()  # their IDs by UID; "" for unknown pods
     # with tokens: the UIDs of the pods that are being deleted, or whose app containers have exited permanently
     finishing: frozenset[str] = frozenset()
     has_tokens: bool = False  # whether the agent advertises CPU tokens
     kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown
     kubelet_scope: str = ""
-    claims: Mapping[str, PodClaims] = field(default_factory=dict)  # by UID; only pods with resource claims (DRA)
+    claims: Mapping[str, PodClaims] = frozendict()  # by UID; only pods with resource claims (DRA)
     claimable: DeviceNodes = field(default_factory=dict)  # the NUMA-local devices of the ResourceSlices, by driver
     unpinned: UnpinnedCPUs = field(
         default_factory=dict

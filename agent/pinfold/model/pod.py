@@ -197,8 +197,8 @@ class Pod:
     resources: ResourceRequirements | None = None
     overhead: ResourceList = field(default_factory=dict)  # `.spec.overhead`
     priority: int | None = None
-    labels: Mapping[str, str] = field(default_factory=dict)
-    annotations: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = frozendict()
+    annotations: Mapping[str, str] = frozendict()
     status: PodStatus = field(default_factory=PodStatus)
     # Ephemeral containers have no resources, so only their names are stored. Timestamps are RFC 3339, or "" if absent.
     ephemeral_containers: tuple[str, ...] = ()
@@ -210,7 +210,7 @@ class Pod:
     deletion_timestamp: str = ""
     generation: int = 0  # metadata.generation; 0 if not set
     scheduling_gates: tuple[str, ...] = ()  # gate names; a pod with any gate is not scheduled
-    node_selector: Mapping[str, str] = field(default_factory=dict)
+    node_selector: Mapping[str, str] = frozendict()
     # Set only by `pinfold.parts.queues.formats.queue_pods`. A node must match all requirements of at least one affinity term.
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()

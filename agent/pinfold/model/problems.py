@@ -123,7 +123,7 @@ def limit_problems(problems: Sequence[Problem], limit: int, subject: str) -> lis
     """Return the first problems, and one that stands for the others and has their pods."""
     shown = list(problems[:limit])
     if omitted := problems[limit:]:
-        pods = [pod for problem in omitted for pod in problem.pods]
+        pods = [*problem.pods for problem in omitted]
         message = f"{len(omitted)} more problems with {subject} are not shown"
         shown.append(Problem(message, omitted[0].kind, pods, remedy="fix the others first"))
     return shown

@@ -26,13 +26,13 @@ class CPUState:
     """
 
     default: CPUSet = field(default_factory=CPUSet)  # the shared pool (`defaultCpuSet`)
-    entries: Mapping[str, Mapping[str, CPUSet]] = field(default_factory=dict)  # pod UID -> container -> set
-    pod_entries: Mapping[str, CPUSet] = field(default_factory=dict)  # pod UID -> pod-level CPUs
+    entries: Mapping[str, Mapping[str, CPUSet]] = frozendict()  # pod UID -> container -> set
+    pod_entries: Mapping[str, CPUSet] = frozendict()  # pod UID -> pod-level CPUs
 
     @property
     def held(self) -> CPUSet:
         """All CPUs that are allocated to any pod, at container or pod level."""
-        granted = (cpus for entries in self.entries.values() for cpus in entries.values())
+        granted = (*entries.values() for entries in self.entries.values())
         return union((*granted, *self.pod_entries.values()))
 
     def held_by(self, uid: str) -> CPUSet:
@@ -85,9 +85,9 @@ class MemoryState:
     """The memory manager's state: the per-NUMA-node memory tables and the allocated blocks."""
 
     # NUMA id -> its tables (empty with memory policy None)
-    machine: Mapping[int, NUMANodeState] = field(default_factory=dict)
-    entries: Mapping[str, Mapping[str, Blocks]] = field(default_factory=dict)  # pod UID -> container -> blocks
-    pod_entries: Mapping[str, Blocks] = field(default_factory=dict)
+    machine: Mapping[int, NUMANodeState] = frozendict()
+    entries: Mapping[str, Mapping[str, Blocks]] = frozendict()  # pod UID -> container -> blocks
+    pod_entries: Mapping[str, Blocks] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,8 +243,8 @@ class FirstGrant:
     """
 
     # cpus, memory: by container
-    cpus: Mapping[str, CPUSet] = field(default_factory=dict)
-    memory: Mapping[str, Blocks] = field(default_factory=dict)
+    cpus: Mapping[str, CPUSet] = frozendict()
+    memory: Mapping[str, Blocks] = frozendict()
     # pod_cpus, pod_memory: the pod-level allocation, or None if there is none
     pod_cpus: CPUSet | None = None
     pod_memory: Blocks | None = None
@@ -292,7 +292,7 @@ class ContainerStart:
 class StartCPUs:
     """For a decision on one pod: sets of CPUs, of each of which a running container should keep one."""
 
-    own: Mapping[str, CPUSet] = field(default_factory=dict)  # of the pod's containers, by name
+    own: Mapping[str, CPUSet] = frozendict()  # of the pod's containers, by name
     shared: tuple[CPUSet, ...] = ()  # of other pods' containers in the shared pool, smallest set first
     kept: CPUSet = field(default_factory=CPUSet)  # during one attempt: those of `own` that a decrease must not release
 
@@ -314,7 +314,7 @@ class PodRecord:
     first: FirstGrant = field(default_factory=FirstGrant)  # set with each new allocation; a loss narrows it
     resize: Resize = field(default_factory=Resize)  # a copy of the kubelet's status, or `try_resizes` decides it
     # container name -> stored topology hint; the key "" has the pod's hint in pod scope
-    affinities: Mapping[str, Affinity] = field(default_factory=dict)
+    affinities: Mapping[str, Affinity] = frozendict()
     unplaced: PodProblem | None = None  # set if it requested an exclusive allocation but runs in the shared pool
     degraded: PodProblem | None = None  # set if its allocation is not what it should be (`pinfold.policies.marks`)
     obligations: frozenset[Obligation] = frozenset()  # `pinfold.policies.marks` removes those that are met
@@ -323,7 +323,7 @@ class PodRecord:
     # It was deleted by force and still runs, but another pod has needed its allocation or its name. It then has no allocation,
     # is TERMINATING, and has a name that no API server knows. Only `decide` sets this, and nothing clears it.
     is_force_deleted: bool = False
-    starts: Mapping[str, ContainerStart] = field(default_factory=dict)  # of the running containers (`record_starts`)
+    starts: Mapping[str, ContainerStart] = frozendict()  # of the running containers (`record_starts`)
 
     @property
     def degraded_reason(self) -> str:
@@ -349,15 +349,15 @@ class PolicyInForce:
     """The configuration under which the allocations were made. The state is valid only for this configuration."""
 
     cpu_policy: str = "none"
-    cpu_options: Mapping[str, str] = field(default_factory=dict)
+    cpu_options: Mapping[str, str] = frozendict()
     # the CPUs that were online at the time, used to detect added and removed CPUs
     online: CPUSet = field(default_factory=CPUSet)
     reserved_cpus: CPUSet = field(default_factory=CPUSet)
     memory_policy: str = "None"
-    reserved_memory: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA id -> resource -> bytes
+    reserved_memory: Mapping[int, Mapping[str, int]] = frozendict()  # NUMA id -> resource -> bytes
     topology_policy: str = "none"
     topology_scope: str = "container"
-    topology_options: Mapping[str, str] = field(default_factory=dict)
+    topology_options: Mapping[str, str] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,9 +370,9 @@ class State:
     policy: PolicyInForce = field(default_factory=PolicyInForce)
     grants: Grants = field(default_factory=Grants)
     # by UID, in admission order, which is also the order of re-admission
-    pods: Mapping[str, PodRecord] = field(default_factory=dict)
+    pods: Mapping[str, PodRecord] = frozendict()
     # "namespace/name" -> the UID generated for that manifest
-    manifest_uids: Mapping[str, str] = field(default_factory=dict)
+    manifest_uids: Mapping[str, str] = frozendict()
 
     @property
     def stamp(self) -> tuple[Epoch, int]:

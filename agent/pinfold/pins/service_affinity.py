@@ -34,7 +34,7 @@ class AgentKnowledge:
     """What only the agent knows."""
 
     # by PID: the CPUs that a process had chosen before host isolation changed its cpuset
-    earlier_affinities: Mapping[int, CPUSet] = field(default_factory=dict)
+    earlier_affinities: Mapping[int, CPUSet] = frozendict()
     pins_memory: bool = False  # a pin's slice has only some NUMA nodes
     taken_cpus: CPUSet = field(default_factory=CPUSet)  # the CPUs that host isolation may have taken from the service
 

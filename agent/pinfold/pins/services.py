@@ -221,7 +221,7 @@ def _read_usage_without_cache(directory: Path) -> int:
         stat = parse_counters(_FILES.read(f"{directory}/memory.stat"))
         return subtract_cache(int(_FILES.read(f"{directory}/memory.current")), stat)
     except OSError:  # the unit has no memory accounting
-        return sum(size for group in list_cgroup_tree(directory) for size in _read_process_memory(group))
+        return sum(*_read_process_memory(group) for group in list_cgroup_tree(directory))
 
 
 def _read_process_memory(directory: Path) -> Iterator[int]:

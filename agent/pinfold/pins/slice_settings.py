@@ -66,7 +66,7 @@ def list_running_units(bus: SystemdBus, unit: str) -> list[str]:
     if bus.get_unit_property(unit, "Unit", "ActiveState") not in ("active", "activating", "reloading"):
         return []
     members = bus.get_unit_property(unit, "Unit", "RequiredBy") if unit.endswith(".slice") else []
-    return [unit, *(name for member in sorted(members) for name in list_running_units(bus, member))]
+    return [unit, *(*list_running_units(bus, member) for member in sorted(members))]
 
 
 def _read_left_slice(bus: SystemdBus, name: str) -> Unit:

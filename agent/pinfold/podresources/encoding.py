@@ -4,7 +4,7 @@ Upstream's order is random. Here IDs are ascending, and memory entries are sorte
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import bits
 from pinfold.model.derived import find_changed_slices
@@ -23,7 +23,7 @@ class Answers:
     list_v1alpha1: bytes = b""
     allocatable: bytes = b""
     # (namespace, name) -> response; if two pods have the same name the later one wins, as in the kubelet
-    get: Mapping[tuple[str, str], bytes] = field(default_factory=dict)
+    get: Mapping[tuple[str, str], bytes] = frozendict()
 
 
 class AnswersEncoder:

@@ -291,7 +291,7 @@ class UpstreamPoller:
         known, age = self._inventory.devices, time.monotonic() - self._inventory_read_at
         if self._last_error or len(known.allocatable) < _LARGE_INVENTORY_BYTES:
             return True
-        held = (each for pod in pods for containers in pod.devices.nodes.values() for each in containers.values())
+        held = (*containers.values() for pod in pods for containers in pod.devices.nodes.values())
         awaited = set(self._get_awaited_resources()).union(*held) - {CPU_TOKENS}
         limit = 2 * self._access.period_seconds if is_urgent else self._inventory_backoff_seconds
         return age >= limit or not awaited <= known.allocatable_nodes.keys()
@@ -341,7 +341,7 @@ def _address(path: Path) -> str:
 def _decode_pod(data: bytes, machine_nodes: NodeMask) -> _Decoded:
     listed = v1.ListPodResourcesResponse()
     listed.pod_resources.add().MergeFromString(data)
-    given = (each for container in listed.pod_resources[0].containers for each in container.devices)
+    given = (*container.devices for container in listed.pod_resources[0].containers)
     unknown = remove_unknown_numa_nodes(given, machine_nodes)
     return _Decoded(extract_devices(listed, v1.AllocatableResourcesResponse(), frozenset()), unknown)
 
@@ -385,7 +385,7 @@ def extract_devices(
         if held := {each.name: own for each in pod.containers if (own := _device_numa_nodes(each.devices))}:
             nodes[key] = held
         given = (each for container in pod.containers for each in container.devices if each.resource_name == CPU_TOKENS)
-        if ids := frozenset(device for each in given for device in each.device_ids):
+        if ids := frozenset(*each.device_ids for each in given):
             tokens[key] = ids
     kept = v1.AllocatableResourcesResponse(devices=allocatable.devices)
     return PassedDevices(

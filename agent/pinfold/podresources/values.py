@@ -28,16 +28,16 @@ class PassedDevices:
     """The device assignments reported in one response from another PodResources server."""
 
     # (namespace, name) -> container -> its devices
-    pods: Mapping[tuple[str, str], Mapping[str, Passed]] = field(default_factory=dict)
+    pods: Mapping[tuple[str, str], Mapping[str, Passed]] = frozendict()
     allocatable: bytes = b""  # the `devices` field of a v1 AllocatableResourcesResponse
     # The pods that existed at the time of the request. The response has no UIDs, and a later pod with the same name has
     # different devices.
     uids: frozenset[str] = frozenset()
     # NUMA nodes, keyed like `pods`
-    nodes: Mapping[tuple[str, str], Mapping[str, DeviceNodes]] = field(default_factory=dict)
+    nodes: Mapping[tuple[str, str], Mapping[str, DeviceNodes]] = frozendict()
     allocatable_nodes: DeviceNodes = field(default_factory=dict)  # the NUMA nodes of all devices on the node
     # the IDs of the CPU tokens, keyed like `pods`; `nodes` and `allocatable_nodes` omit them
-    tokens: Mapping[tuple[str, str], frozenset[str]] = field(default_factory=dict)
+    tokens: Mapping[tuple[str, str], frozenset[str]] = frozendict()
 
     def of(self, uid: str, namespace: str, name: str) -> Mapping[str, Passed]:
         """Return a pod's devices by container. The result is empty if the pod was unknown when the devices were fetched."""

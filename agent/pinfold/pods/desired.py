@@ -60,7 +60,7 @@ class DesiredPod:
 
 def may_have_devices(desired: DesiredPod) -> bool:
     """Return whether any container of the pod requests an extended resource, or the pod has a resource claim."""
-    limits = (name for each in desired.pod.containers for name in each.resources.limits)
+    limits = (*each.resources.limits for each in desired.pod.containers)
     return bool(desired.claims) or any("/" in name for name in limits)
 
 

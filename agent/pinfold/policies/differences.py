@@ -60,7 +60,7 @@ class Difference:
     cpus: CPUSet = field(default_factory=CPUSet)  # the CPUs that a repair must replace
     # container, missing: for a difference in size, whose it is, and the CPUs or bytes that it lacks by resource
     container: str = WHOLE_POD
-    missing: Mapping[str, int] = field(default_factory=dict)
+    missing: Mapping[str, int] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)

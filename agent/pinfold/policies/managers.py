@@ -52,17 +52,17 @@ class ManagerConfig:
     """The configuration of the resource managers. Names and meanings follow KubeletConfiguration."""
 
     cpu_policy: str = "none"
-    cpu_options: Mapping[str, str] = field(default_factory=dict)
+    cpu_options: Mapping[str, str] = frozendict()
     reserved_cpus: CPUSet = field(default_factory=CPUSet)  # reservedSystemCPUs
     reserved_cpu_millis: int | None = None  # cpu of kubeReserved + systemReserved; None: the size of reserved_cpus
     memory_policy: str = "None"
-    reserved_memory: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA id -> resource -> bytes
+    reserved_memory: Mapping[int, Mapping[str, int]] = frozendict()  # NUMA id -> resource -> bytes
     # resource -> bytes of kubeReserved + systemReserved + evictionHard; None: the sum of reserved_memory
     node_reserved_memory: Mapping[str, int] | None = None
     topology_policy: str = "none"
     topology_scope: str = "container"
-    topology_options: Mapping[str, str] = field(default_factory=dict)
-    feature_gates: Mapping[str, bool] = field(default_factory=dict)
+    topology_options: Mapping[str, str] = frozendict()
+    feature_gates: Mapping[str, bool] = frozendict()
     kubelet_version: str = "1.36"
     # the minimum size of the shared pool; None: 1 if no reserved CPU is in the shared pool, else 0
     min_shared_cpus: int | None = None

@@ -181,7 +181,7 @@ def _units(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -
         size, blocks = (asked.pod_memory or {}).get(MEMORY, 0), grants.memory.pod_entries.get(uid, ())
         yield _Unit(grants.cpu.held_by(uid), asked.pod_cpus, blocks, size, of_pod)
     elif managers.effective_scope is TopologyScope.POD:
-        blocks = tuple(block for each in memory.values() for block in each)
+        blocks = tuple(*each for each in memory.values())
         yield _Unit(union(cpus.values()), peak.cpus, blocks, peak.memory.get(MEMORY, 0), of_pod)
     else:
         lasting = [
@@ -194,7 +194,7 @@ def _units(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -
             )
             for name in (each.name for each in target.containers if each.kind is not ContainerKind.INIT)
         ]
-        init_blocks = tuple(block for name in list_init_containers(target) for block in memory.get(name, ()))
+        init_blocks = tuple(*memory.get(name, ()) for name in list_init_containers(target))
         units = list(_reuse_within_pod(managers, lasting, union(cpus.values()), init_blocks))
         yield from units
         # an init container first reuses what the others have, or will get

@@ -15,7 +15,7 @@ A Burstable or BestEffort pod is never adopted: a small cpuset there is a shared
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.checkpoints.repair.plan import RepairRule, RepairStep
 from pinfold.model.cpuset import CPUSet, NodeMask, union, union_of
@@ -62,7 +62,7 @@ class RunningPod:
     """A pod with its running containers."""
 
     pod: Pod
-    containers: Mapping[str, EffectiveCpuset] = field(default_factory=dict)
+    containers: Mapping[str, EffectiveCpuset] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +70,8 @@ class Running:
     """The running containers found in the node's cgroups."""
 
     # pod UID -> container -> effective cpuset; only containers with tasks
-    containers: Mapping[str, Mapping[str, EffectiveCpuset]] = field(default_factory=dict)
-    names: Mapping[str, str] = field(default_factory=dict)  # pod UID -> "namespace/name", if the cgroup records it
+    containers: Mapping[str, Mapping[str, EffectiveCpuset]] = frozendict()
+    names: Mapping[str, str] = frozendict()  # pod UID -> "namespace/name", if the cgroup records it
     not_guaranteed: frozenset[str] = frozenset()  # the UIDs of the pods below the Burstable and BestEffort cgroups
 
 

@@ -28,7 +28,7 @@ class LatePinnedContainers:
     # For each exclusive init container, its last run that started on the intended CPUs. Nothing else shows that after its end.
     pinned_inits: frozenset[ContainerCgroup] = field(default_factory=frozenset)
     # the containers whose threads have not followed their cpuset, with the exclusive CPUs that they had before
-    behind: Mapping[ContainerCgroup, CPUSet] = field(default_factory=dict)
+    behind: Mapping[ContainerCgroup, CPUSet] = frozendict()
 
     def container_names_by_pod(self) -> Mapping[str, tuple[str, ...]]:
         """Return the names of the running containers that started before their cpuset was applied, by pod UID."""

@@ -173,9 +173,9 @@ class Observation:
     # UIDs of pods that were deleted by force and still run; they too keep their allocations only while no pod waits
     deleted: tuple[str, ...] = ()
     # by UID: the resources, such as "memory", that a `pinfold pin` was given which is waiting for this reconciliation
-    given_to_pin: Mapping[str, Collection[str]] = field(default_factory=dict)
+    given_to_pin: Mapping[str, Collection[str]] = frozendict()
     # the running instances of containers (see `ContainerStart`); empty if a container has stopped, and absent if that is unknown
-    instances: Mapping[ContainerKey, Sequence[str]] = field(default_factory=dict)
+    instances: Mapping[ContainerKey, Sequence[str]] = frozendict()
 
     @property
     def releasable(self) -> tuple[str, ...]:
@@ -204,7 +204,7 @@ class Plan:
     """The result of a reconciliation: the next state, and the decisions that led to it."""
 
     state: State
-    refused: Mapping[str, RejectedPod] = field(default_factory=dict)  # desired but not admitted, by "namespace/name"
+    refused: Mapping[str, RejectedPod] = frozendict()  # desired but not admitted, by "namespace/name"
     decisions: tuple[Decision, ...] = ()
-    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> why its devices may not be aligned
-    failures: Mapping[str, Exception] = field(default_factory=dict)  # the suspended admission handlers, by name
+    misaligned: Mapping[str, PodProblem] = frozendict()  # UID -> why its devices may not be aligned
+    failures: Mapping[str, Exception] = frozendict()  # the suspended admission handlers, by name

@@ -79,7 +79,7 @@ def find_misdirected_exporters(proc: Path, agent_socket: str) -> Iterator[Confli
     """
     for process in list_processes(proc):
         program, *arguments = read_arguments(process)
-        words = (part for word in arguments for part in (word.lstrip("-").split("=", 1) if word[:1] == "-" else [word]))
+        words = (*(word.lstrip("-").split("=", 1) if word[:1] == "-" else [word]) for word in arguments)
         flags = dict(pairwise(words))
         name = posixpath.basename(program)
         if name == "numa-placement-exporter" or (
@@ -158,7 +158,7 @@ def _writes_node_cgroups(agent_process: Path) -> bool:
 
 def _read_words(process: Path) -> list[str]:
     """Return the command line of a process, with `--option=value` as two words."""
-    return [part for word in read_arguments(process) for part in (word.split("=", 1) if word[:2] == "--" else [word])]
+    return [*(word.split("=", 1) if word[:2] == "--" else [word]) for word in read_arguments(process)]
 
 
 def _locate_config(agent_process: Path, words: Sequence[str]) -> Path:

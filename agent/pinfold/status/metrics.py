@@ -54,9 +54,9 @@ class NodeMetricsInput:
     state: State  # the published state
     machine: Machine
     ready: bool
-    sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # pod and device sources, by name
+    sources: Mapping[str, SourceHealth] = frozendict()  # pod and device sources, by name
     rejected: int = 0  # currently rejected pods
-    missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
+    missing_memory: Mapping[Pool, int] = frozendict()  # allocated bytes that are taken
     mispinned: int = 0  # cgroups that differed from their allocation at the last check
     watchers: int = 0  # clients of the node service
     misaligned: int = 0  # pods whose devices are not NUMA-aligned with their CPUs
@@ -506,7 +506,7 @@ def format_metrics(families: Iterable[Metric]) -> str:
 
     prometheus-client's own writer appends `_total` to every counter, but several of the kubelet's counters lack that suffix.
     """
-    return "".join(line for family in families for line in _format_family_lines(family))
+    return "".join(*_format_family_lines(family) for family in families)
 
 
 def _format_family_lines(family: Metric) -> Iterator[str]:

@@ -46,17 +46,17 @@ class NodeView(AgentRuntimeStatus):
     state: State  # only what is in force; see `pinfold.daemon.publish.published_state`
     managers: Managers
     capacity: NodeCapacity
-    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # by "namespace/name"
-    pending: Mapping[str, PendingPod] = field(default_factory=dict)  # the report's waiting pods, by UID
+    rejected: Mapping[str, RejectedPod] = frozendict()  # by "namespace/name"
+    pending: Mapping[str, PendingPod] = frozendict()  # the report's waiting pods, by UID
     waiting: WaitingPods | None = None  # brings the messages of `rejected` and `state` up to date
     evictions: tuple[Eviction, ...] = ()
-    stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)  # as the last query or decision has read them
+    stop_effects: Mapping[str, StopEffect] = frozendict()  # as the last query or decision has read them
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     describe_wait: Callable[[str], LocalWait | None] = field(default=lambda name: None, compare=False)
     # by UID: whether a Kubernetes pod will be evicted
     describe_eviction: Callable[[str], str] = field(default=lambda uid: "", compare=False)
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
-    missing_memory: Mapping[Pool, int] = field(default_factory=dict)  # allocated bytes that are taken
+    missing_memory: Mapping[Pool, int] = frozendict()  # allocated bytes that are taken
     follows_pods: bool = True  # False if `state` may have pods that have ended
     stall: str = ""  # why the agent decides on no pod now
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement

@@ -7,7 +7,7 @@ Sources of the kubelet's names and labels: pkg/kubelet/metrics/metrics.go of 1.3
 import threading
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import product
 
 OTHER = "Other"  # the kubelet's label value for any reason that it does not list
@@ -57,7 +57,7 @@ class MetricDefinition:
     help: str
     # All values of each label, so that every series exists from the start and rate() works. An unlisted value is
     # counted as OTHER if the label has that value.
-    labels: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    labels: Mapping[str, Sequence[str]] = frozendict()
     buckets: tuple[float, ...] = ()  # upper bounds, ascending
     alias: str = ""  # the name of this metric in another kubelet version
 

@@ -48,7 +48,7 @@ def print_lines(lines: Iterable[str], *, err: bool = False) -> None:
     err: print to standard error.
     """
     width = terminal_width(err=err)
-    if wrapped := [part for line in lines for part in wrap_line(line, width)]:
+    if wrapped := [*wrap_line(line, width) for line in lines]:
         with hide_progress(err=err):
             click.echo("\n".join(wrapped), err=err)
 
@@ -83,7 +83,7 @@ def format_hint(hint: str) -> str:
 
 def join_paragraphs(paragraphs: Iterable[Iterable[str]]) -> list[str]:
     """Return the lines of all paragraphs, with an empty line between them."""
-    return [line for paragraph in paragraphs for line in ("", *paragraph)][1:]
+    return [*("", *paragraph) for paragraph in paragraphs][1:]
 
 
 def print_result(output_format: str, value: object, lines: Iterable[str]) -> None:

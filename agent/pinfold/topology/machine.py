@@ -178,7 +178,7 @@ class Machine:
     memory_bytes: int | None = None  # the machine's total, which may be less than the sum of the NUMA nodes
     isolated: CPUSet = field(default_factory=CPUSet)  # by the boot option `isolcpus=`; may include offline CPUs
     # "performance" and "efficiency" -> their online CPUs; empty unless the kernel reports both types
-    core_types: Mapping[str, CPUSet] = field(default_factory=dict)
+    core_types: Mapping[str, CPUSet] = frozendict()
     has_l3: bool = True  # False if sockets stand in for the uncore caches, because the kernel reports none
     is_described: bool = True  # False if the machine is known from a report that lacks the two fields above
 

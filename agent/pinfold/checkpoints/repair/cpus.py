@@ -5,7 +5,7 @@ The shared pool is recomputed as all managed CPUs minus the allocated ones.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.checkpoints.repair.plan import Change, Holders, RepairRule, RepairStep
 from pinfold.model.cpuset import CPUSet, union
@@ -21,8 +21,8 @@ class CPURepair:
     steps: tuple[RepairStep, ...]
     safe: CPUState
     whole: CPUState
-    marks: Mapping[str, PodProblem] = field(default_factory=dict)
-    marks_after: Mapping[str, PodProblem] = field(default_factory=dict)
+    marks: Mapping[str, PodProblem] = frozendict()
+    marks_after: Mapping[str, PodProblem] = frozendict()
 
 
 def check_cpus(

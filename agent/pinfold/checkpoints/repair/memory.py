@@ -5,7 +5,7 @@ Totals differ slightly after every boot. This is harmless as long as all allocat
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.checkpoints.repair.plan import Change, Holders, RepairRule, RepairStep
 from pinfold.model.cpuset import format_list, node_mask
@@ -22,8 +22,8 @@ class MemoryRepair:
     steps: tuple[RepairStep, ...]
     safe: MemoryState
     whole: MemoryState
-    marks: Mapping[str, PodProblem] = field(default_factory=dict)
-    marks_after: Mapping[str, PodProblem] = field(default_factory=dict)
+    marks: Mapping[str, PodProblem] = frozendict()
+    marks_after: Mapping[str, PodProblem] = frozendict()
 
 
 def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:

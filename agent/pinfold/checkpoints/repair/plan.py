@@ -89,10 +89,10 @@ class RepairPlan:
     steps: tuple[RepairStep, ...]
     safe: Grants  # the allocations after the safe steps; those of running pods are unchanged
     whole: Grants  # the allocations after all steps
-    marks: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason while steps are pending
-    marks_after: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason after all steps
-    records: Mapping[str, PodRecord] = field(default_factory=dict)  # the pods' records that belong to `safe`
-    records_after: Mapping[str, PodRecord] = field(default_factory=dict)  # those that belong to `whole`
+    marks: Mapping[str, PodProblem] = frozendict()  # UID -> degraded reason while steps are pending
+    marks_after: Mapping[str, PodProblem] = frozendict()  # UID -> degraded reason after all steps
+    records: Mapping[str, PodRecord] = frozendict()  # the pods' records that belong to `safe`
+    records_after: Mapping[str, PodRecord] = frozendict()  # those that belong to `whole`
 
     def policy_until_applied(self, change: Change) -> PolicyInForce:
         """Return the policy settings to save in the state while repair steps await confirmation.

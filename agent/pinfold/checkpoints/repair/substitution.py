@@ -82,7 +82,7 @@ def replace_cpus(
         entries[uid] = {part.name: part.manager.usable(part.cpus - removed[uid]) for part in own}
     work = CPUState(cpu.default, entries, without_keys(cpu.pod_entries, parts))
     work = replace(work, default=(cpu.default | (cpu.held & manager.managed)) - work.held)
-    in_order = sorted((part for own in parts.values() for part in own), key=lambda part: not part.may_spread)
+    in_order = sorted((*own for own in parts.values()), key=lambda part: not part.may_spread)
     for part in in_order:
         if beside := _find_cpus_beside_devices(work, part):
             work = _refill(work, part, beside)
@@ -215,6 +215,6 @@ def _pair_cpus(part: _Part, now: CPUSet, containers: Mapping[str, CPUSet]) -> di
         gained -= grown
     lost -= CPUSet.of(pairs)
     by_container = sorted((cpus & lost for cpus in containers.values()), key=lambda cpus: (len(cpus) % 2, len(cpus)))
-    old = dict.fromkeys(cpu for cpus in (*by_container, lost) for cpu in cpus)
+    old = dict.fromkeys(*cpus for cpus in (*by_container, lost))
     new = iter(sorted(gained, key=lambda cpu: topology.by_id[cpu].core))
     return pairs | {cpu: next(new, None) for cpu in old}

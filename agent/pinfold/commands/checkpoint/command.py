@@ -49,7 +49,7 @@ def run_show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
 
 def run_verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
-    notes = [note for path in paths if path.is_dir() for note in _check_checkpoint_consistency(path)]
+    notes = [*_check_checkpoint_consistency(path) for path in paths if path.is_dir()]
     notes += filter(None, (RecoveryNote(path).check() for path in paths))
     if output == "json":
         files = [{"file": str(path), **each.as_json(), "state": None} for path, each in found]

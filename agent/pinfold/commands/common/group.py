@@ -36,7 +36,7 @@ class CommandGroup(click.Group):
 
 def _warn_of_single_dashes(command: click.Command, arguments: list[str]) -> None:
     """Warn of a long option with one dash. click reads `-namespace=a` as `-n amespace=a`, and reports `-apply` as `-a`."""
-    options = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)}
+    options = {*(*parameter.opts, *parameter.secondary_opts) for parameter in command.params}
     for argument in arguments:
         if argument == "--":
             return

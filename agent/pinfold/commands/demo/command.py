@@ -113,7 +113,7 @@ def _find_width() -> int:
 
 
 def _print(lines: Iterable[str]) -> None:
-    print_lines(part for line in lines for part in wrap_line(line, _find_width()))
+    print_lines(*wrap_line(line, _find_width()) for line in lines)
 
 
 def _print_step(number: int, text: str) -> None:
@@ -173,7 +173,7 @@ def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int])
     client.call("look", {})  # returns once the cpusets are applied
     pool = CPUSet.parse(client.fetch_status()["cpus"]["shared"])
     text = f"the shared pool {verb} {format_cpus(pool)}"
-    affinity = CPUSet.of(cpu for pid in pids for cpu in os.sched_getaffinity(pid))
+    affinity = CPUSet.of(*os.sched_getaffinity(pid) for pid in pids)
     return f"{text}; its {len(pids)} processes run on {format_cpus(affinity)}" if pids else text
 
 

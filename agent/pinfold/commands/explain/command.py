@@ -131,8 +131,8 @@ class _ManifestReader:
             name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=queue_label)
             for name, data in files.items()
         }
-        skipped = describe_skipped_objects([each for file in found.values() for each in file.skipped])
-        self._unchecked += [error for file in found.values() for error in file.errors]
+        skipped = describe_skipped_objects([*file.skipped for file in found.values()])
+        self._unchecked += [*file.errors for file in found.values()]
         self._is_incomplete |= any(file.has_unchecked_requests for file in found.values())
         if files and not any(file.templates for file in found.values()):
             if not self._unchecked:
@@ -226,7 +226,7 @@ def _explain_offline(
     reader: _ManifestReader, files: Mapping[str, bytes], node: NodeSnapshot
 ) -> list[Mapping[str, Any]]:
     decoded = reader.decode(files, node.managers.gates, node.queue_label)
-    return _explain_templates(node, (each for found in decoded.values() for each in found.templates))
+    return _explain_templates(node, (*found.templates for found in decoded.values()))
 
 
 def _explain_templates(node: NodeSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:

@@ -53,7 +53,7 @@ def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded
     findings = diagnose_interference(site)
     # An agent without cgroups measures nothing, and the explanation already has a note about that.
     shown = [each for each in findings if each["reason"] not in (SIMULATED, BACKEND_NONE)]
-    lines = [line for each in shown for line in render_finding(each)]
+    lines = [*render_finding(each) for each in shown]
     texts = {form: "\n".join([result[form], *lines]) for form in ("text", "brief")}
     return {**result, **texts, "json": {**result["json"], "interference": findings}}
 

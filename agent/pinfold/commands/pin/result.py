@@ -33,7 +33,7 @@ def describe_memory(
     confined_to: the NUMA nodes in the kernel. An allocation alone does not pin memory, if other pods can take its pages.
     before, after: the node's status before and after the command.
     """
-    allocated = CPUSet.of(node for block in pod["containers"][0]["memory"] for node in block["numa"])
+    allocated = CPUSet.of(*block["numa"] for block in pod["containers"][0]["memory"])
     start = "Memory: no limit added" if limit is None else f"Memory: limit {format_bytes(limit.value())}"
     known = set(select_problems(before, ProblemKind.MEMORY))
     if allocated and allocated == confined_to:

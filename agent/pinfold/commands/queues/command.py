@@ -111,7 +111,7 @@ class QueueCommandContext:
 
     def read_all_objects(self) -> QueueObjects:
         """Read all objects from the files and the cluster."""
-        parts = [part for name in self.files for part in _read_queue_objects(name)]
+        parts = [*_read_queue_objects(name) for name in self.files]
         if self.kubeconfig is not None:
             report_progress("listing the objects of the cluster")
             parts.append(

@@ -4,7 +4,7 @@ Sources: cmd/kubelet/app/options, and spf13/pflag for the flag syntax.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 
@@ -21,8 +21,8 @@ class KubeletFlags:
     config: str = ""
     config_dir: str = ""
     root_dir: str = ""
-    values: Mapping[str, Any] = field(default_factory=dict)
-    flags: Mapping[str, str] = field(default_factory=dict)
+    values: Mapping[str, Any] = frozendict()
+    flags: Mapping[str, str] = frozendict()
     malformed: tuple[str, ...] = ()
 
 

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any, assert_never
 
@@ -23,7 +23,7 @@ class LaunchArguments:
     """
 
     arguments: tuple[str, ...]
-    originals: Mapping[str, str] = field(default_factory=dict)
+    originals: Mapping[str, str] = frozendict()
 
 
 def resolve_kubelet_arguments(

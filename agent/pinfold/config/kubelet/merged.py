@@ -6,7 +6,7 @@ Flags override the drop-ins in --config-dir, which override the --config file.
 import difflib
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import ceil
 from pathlib import Path
 from typing import Any
@@ -48,7 +48,7 @@ class KubeletConfig:
     values: Mapping[str, Any]  # the values of KUBELET_KEYS
     origins: Mapping[str, str]  # the file and line, or the flag, that set each dotted key
     warnings: tuple[str, ...] = ()  # misspelled keys and flags
-    node: Mapping[str, Any] = field(default_factory=dict)  # the values of NODE_KEYS
+    node: Mapping[str, Any] = frozendict()  # the values of NODE_KEYS
 
 
 def decode_configz(body: bytes) -> KubeletConfig | None:

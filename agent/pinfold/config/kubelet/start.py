@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pinfold.config.kubelet.distributions import (
@@ -35,7 +35,7 @@ class KubeletCommandLine:
     flags: KubeletFlags | None = None  # None if the flags are unknown
     gap: str = ""  # why some flags may be missing
     distribution: KubernetesDistribution | None = None  # None if the distribution is not recognized
-    originals: Mapping[str, str] = field(default_factory=dict)  # see `LaunchArguments`
+    originals: Mapping[str, str] = frozendict()  # see `LaunchArguments`
 
     @property
     def has_all_flags(self) -> bool:
@@ -85,11 +85,7 @@ def find_installed_kubelet(root: Path, kubelet_root: Path) -> KubeletCommandLine
 
     Prefer enabled units, then units whose --root-dir is `kubelet_root`.
     """
-    found = [
-        command_line
-        for distribution in _deduplicate_distributions_by_unit()
-        for command_line in _read_unit_command_lines(distribution, root)
-    ]
+    found = [*_read_unit_command_lines(distribution, root) for distribution in _deduplicate_distributions_by_unit()]
     return min(
         found,
         key=lambda command_line: (
@@ -161,7 +157,7 @@ def _deduplicate_distributions_by_unit() -> Iterator[KubernetesDistribution]:
 
 
 def _read_unit_command_lines(distribution: KubernetesDistribution, root: Path) -> Iterator[KubeletCommandLine]:
-    for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
+    for unit in (*find_units(root, pattern) for pattern in distribution.units):
         command_line = KubeletCommandLine(unit.name, root, root, False)
         if distribution.launcher is not KubeletLaunchMethod.DIRECT:
             program = distribution.data.rpartition("/")[2]

@@ -50,7 +50,7 @@ def find_units(root: Path, pattern: str) -> Iterator[SystemdUnit]:
 def is_unit_enabled(root: Path, unit: str) -> bool:
     """Return whether the systemd unit is enabled, that is, wanted or required by a target."""
     links = (root / unit_dir for unit_dir in _UNIT_DIRECTORIES)
-    wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
+    wanted = (*path.glob(f"*.{kind}") for path in links for kind in ("wants", "requires"))
     return any(os.path.lexists(directory / unit) for directory in wanted)
 
 
@@ -67,7 +67,7 @@ def read_unit(root: Path, unit: str) -> SystemdUnit | None:
     for name in values["EnvironmentFile"]:
         path = root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")
         variables |= decode_environment_file(read_text(path))
-    words = [part for word in split_words(values["ExecStart"][0]) for part in _expand_variables(word, variables)]
+    words = [*_expand_variables(word, variables) for word in split_words(values["ExecStart"][0])]
     return SystemdUnit(unit, tuple(words), variables)
 
 

@@ -5,7 +5,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from pathlib import Path
@@ -63,7 +63,7 @@ class Snapshot:
     rules: NodeRules
     mode: Mode
     stopped: frozenset[str] = frozenset()  # see `EnforcementTarget`; it is observed, and not saved
-    unsaved: Mapping[str, PodRecord] = field(default_factory=dict)  # likewise
+    unsaved: Mapping[str, PodRecord] = frozendict()  # likewise
     initializing: frozenset[str] = frozenset()  # likewise
 
     @cached_property

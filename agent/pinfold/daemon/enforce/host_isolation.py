@@ -392,7 +392,7 @@ class HostIsolation:
         settings = self._isolator.settings
         try:
             units = settings.list_unit_cgroups(goal.workloads)
-            deciding = frozenset(cgroup for pin in goal.pins for cgroup in list_deciding_cgroups(pin, units))
+            deciding = frozenset(*list_deciding_cgroups(pin, units) for pin in goal.pins)
             populated = set(filter(settings.is_populated, deciding))
         except HostSettingError:  # in doubt, no workload is moved off its CPUs
             return goal.pins, frozenset()

@@ -23,17 +23,17 @@ def to_container_cgroup(container: NRIContainer) -> ContainerCgroup:
 class RuntimeContainers:
     """The runtime's pods and containers. The mappings are keyed by container ID."""
 
-    instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)
+    instances: Mapping[str, ContainerCgroup] = frozendict()
     """The containers whose cgroups the reconcile loop enforces. A new one is added after the gate has written it."""
     sandboxes: frozenset[str] = frozenset()
     """IDs of the pods' pause containers."""
     starting: frozenset[str] = frozenset()
     """IDs of the created containers whose start the plugin has not seen. It misses one that began before it connected."""
-    sandbox_specs: Mapping[str, Settings] = field(default_factory=dict)
+    sandbox_specs: Mapping[str, Settings] = frozendict()
     """What the sandboxed ones among them have in their specs."""
-    outcomes: Mapping[str, StartOutcome] = field(default_factory=dict)
+    outcomes: Mapping[str, StartOutcome] = frozendict()
     """How each container has started, if the plugin has seen that."""
-    started_before_resize: Mapping[str, NRIContainer] = field(default_factory=dict)
+    started_before_resize: Mapping[str, NRIContainer] = frozendict()
     """The containers that started with a CPU request that no pod source had reported yet."""
     created: frozenset[str] = frozenset()
     """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""

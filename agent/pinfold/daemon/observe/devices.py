@@ -151,7 +151,7 @@ def any_pod_awaits_devices(state: State) -> bool:
 def list_awaited_resources(state: State) -> set[str]:
     """Return the extended resources of the pods that are waiting for their devices."""
     waiting = (record.pod for record in state.pods.values() if is_awaiting(record.unplaced))
-    return {resource for pod in waiting for each in pod.containers for resource in requested_device_resources(each)}
+    return {*requested_device_resources(each) for pod in waiting for each in pod.containers}
 
 
 def _by_uid[T](

@@ -5,7 +5,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from pinfold.checkpoints.mode import Mode
@@ -58,10 +58,10 @@ class MergedPods:
     wanted: tuple[DesiredPod, ...] = ()
     names: frozenset[str] = frozenset()  # names of all configured sources
     unreachable: frozenset[str] = frozenset()  # sources that could not be read
-    instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
+    instances: Mapping[str, ContainerCgroup] = frozendict()  # by container id
     running: frozenset[str] = frozenset()  # pods whose status has a running container
     deleted: frozenset[str] = frozenset()  # pods whose deletion a source has reported
-    last_response: Mapping[str, float] = field(default_factory=dict)  # by source, on the monotonic clock
+    last_response: Mapping[str, float] = frozendict()  # by source, on the monotonic clock
     finishing: frozenset[str] = frozenset()  # pods that any source shows as terminating, or as about to terminate
 
 
@@ -198,7 +198,7 @@ class PodSources:
         ignored_keys: dict[str, Sequence[LintFinding]] = {}
         for view in reversed(views):
             ignored_keys.update(view.ignored_keys)
-        return (*(problem for view in views for problem in view.problems), *describe_ignored_keys(ignored_keys))
+        return (*(*view.problems for view in views), *describe_ignored_keys(ignored_keys))
 
     def health(self) -> Mapping[str, SourceHealth]:
         """Return the health of each source by name."""
@@ -363,7 +363,7 @@ class InputCollector:
             self._manifests_read = time.monotonic()
         listed = self._sources.poll()
         self._enforcement.set_kubelet_containers({**self._get_runtime_containers(), **listed.instances})
-        self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
+        self._enforcement.running_containers = [*each.running_containers for each in listed.wanted]
         self._enforcement.set_generations(find_applied_generations(listed.wanted))
         self.unreachable = listed.unreachable
         now = self._unix_clock()

@@ -33,11 +33,11 @@ class LastPass:
 
     target: EnforcementTarget | None = None  # None if the pass failed, or if the next must read all cgroups
     located: Located = field(default_factory=lambda: Located(CgroupSnapshot(), {}))  # before the writes
-    verdicts: Mapping[ContainerCgroup, ContainerVerdict] = field(default_factory=dict)  # empty if the pass failed
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict] = frozendict()  # empty if the pass failed
     has_finished: bool = False  # if not, a container without a verdict may be running
     containers: Instances = field(default_factory=dict)  # the kubelet's containers
     running: frozenset[ContainerCgroup] = frozenset()  # those that the pod status reported as running
-    generations: Mapping[str, int] = field(default_factory=dict)  # by UID: the specs to which the verdicts apply
+    generations: Mapping[str, int] = frozendict()  # by UID: the specs to which the verdicts apply
     failed: tuple[CgroupKey, ...] = ()  # the cgroups that still differ; the next pass visits their pods
     steady: SteadyPass | None = None
 

@@ -5,7 +5,7 @@ This module reads the pods' pages. `pinfold.policies.memorymanager.confinement` 
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 
@@ -31,10 +31,10 @@ from pinfold.topology.sysfs.numa import read_available_memory
 class Narrowing:
     """The allocations whose containers keep all NUMA nodes, although the state alone would confine them."""
 
-    waits: Mapping[Owner, Wait] = field(default_factory=dict)
-    widened: Mapping[Owner, Overflow] = field(default_factory=dict)  # because the waiting ones could take their pages
+    waits: Mapping[Owner, Wait] = frozendict()
+    widened: Mapping[Owner, Overflow] = frozendict()  # because the waiting ones could take their pages
     is_trial: bool = False  # a pod is not widened yet, because the migration of its pages may end the waits
-    spread: Mapping[str, PurePosixPath] = field(default_factory=dict)  # the cgroups of pods with remote pages, by UID
+    spread: Mapping[str, PurePosixPath] = frozendict()  # the cgroups of pods with remote pages, by UID
 
     def describe(self, state: State, key: CgroupKey) -> str:
         """Return why a cgroup keeps all NUMA nodes, and the remedy; "" if it does not."""

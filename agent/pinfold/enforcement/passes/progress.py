@@ -18,7 +18,7 @@ class Applied:
 
     target: EnforcementTarget | None = None  # None before the first pass
     narrowing: Narrowing = field(default_factory=Narrowing)
-    postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)
+    postponed: Mapping[CgroupKey, Intent] = frozendict()
 
     def has_made_room(self, saved: EnforcementTarget, uid: str, container: str) -> bool:
         """Return whether other pods have left a container's CPUs, and are not confined where its pod could take their memory."""

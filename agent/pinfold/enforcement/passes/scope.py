@@ -24,7 +24,7 @@ def find_pods_with_new_intents(before: State, after: State) -> set[str] | None:
     if (old != new and not old.default & new.default) or before.policy != after.policy:
         return None
     maps = zip((before.pods, *before.grants.allocation_maps), (after.pods, *after.grants.allocation_maps), strict=True)
-    uids = {uid for pair in maps for uid in find_changed_keys(*pair)}
+    uids = {*find_changed_keys(*pair) for pair in maps}
     records = (state.pods[uid] for state in (before, after) for uid in uids if uid in state.pods)
     return None if any(is_partitioned(each.pod) for each in records) else uids  # it widens the QoS cgroups
 

@@ -78,6 +78,6 @@ def check_inherited_affinities(
             with suppress(CgroupError):
                 pids = hierarchy.list_pids(seen.paths[key])
                 if pids and affinities.read_thread(pids[0]) != exclusive:
-                    threads = {cpus for pid in pids for cpus in affinities.read_threads(pid)}
+                    threads = {*affinities.read_threads(pid) for pid in pids}
                     corrected[key] = verify_inherited_affinity(exclusive, threads, manager, allowed)
     return corrected

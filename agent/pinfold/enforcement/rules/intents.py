@@ -87,7 +87,7 @@ class CgroupOptions:
     added_cpus: AddedCPUs = field(default_factory=dict)
     isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`
     # by UID: the kubelet's pods whose sizes may differ from the saved allocated ones, as they were last reported
-    resizing: Mapping[str, PodRecord] = field(default_factory=dict)
+    resizing: Mapping[str, PodRecord] = frozendict()
     partitions: Partitions = None  # those whose pods run on `reserved`
     is_released: bool = False
     hugepages_are_memory: bool = False  # cgroup2 is mounted with `memory_hugetlb_accounting`

@@ -288,7 +288,7 @@ class NodeInterference:
     tracks: the measurement history of each container or pod with exclusive CPUs, or the reason why it is not measured.
     """
 
-    tracks: Mapping[Owner, MeasurementHistory | str] = field(default_factory=dict)
+    tracks: Mapping[Owner, MeasurementHistory | str] = frozendict()
 
     def iter_readings(
         self, state: State, verification: NodeVerification

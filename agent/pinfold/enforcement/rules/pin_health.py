@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from pinfold.model.cpuset import NodeMask
@@ -73,8 +73,8 @@ class PinReading:
 class PinHealth:
     """The OOM kills and failed units of all pins."""
 
-    readings: Mapping[str, PinReading] = field(default_factory=dict)  # by UID; only pins with a kill or a failure
-    killed_seconds: Mapping[str, float] = field(default_factory=dict)  # when a recent OOM kill was noticed, by UID
+    readings: Mapping[str, PinReading] = frozendict()  # by UID; only pins with a kill or a failure
+    killed_seconds: Mapping[str, float] = frozendict()  # when a recent OOM kill was noticed, by UID
     total_oom_kills: int = 0  # including those of pins that are gone
 
     @property

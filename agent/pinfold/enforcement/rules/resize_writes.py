@@ -7,7 +7,7 @@ the pod's known sizes. That may be an increase, which the kubelet would not writ
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.enforcement.rules.drift import KUBELET, Drift
 from pinfold.enforcement.rules.kubelet_quotas import find_kubelet_quota
@@ -25,7 +25,7 @@ _ROUNDING_US = 1000  # systemd rounds a quota up to a whole percent
 class DriftReview:
     """The outcome of `review_drift` for one pass over the cgroups."""
 
-    pods: Mapping[str, PodRecord] = field(default_factory=dict)  # as that pass knew them
+    pods: Mapping[str, PodRecord] = frozendict()  # as that pass knew them
     to_report: tuple[Drift, ...] = ()  # a cpuset that a resize has changed has the writer KUBELET
     # each with the time at which it is drift, unless its pod is resized by then
     undecided: tuple[tuple[Drift, float], ...] = ()

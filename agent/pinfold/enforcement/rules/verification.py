@@ -83,11 +83,11 @@ class NodeVerification:
     """The verification results of all containers on a node."""
 
     # by pod UID and container name; running containers only
-    by_pod: Mapping[str, Mapping[str, ContainerVerdict]] = field(default_factory=dict)
+    by_pod: Mapping[str, Mapping[str, ContainerVerdict]] = frozendict()
     disabled: str = ""  # the reason why cgroup access is disabled; "" if it is enabled
     pins: PinHealth = field(default_factory=PinHealth)
     is_complete: bool = False  # the cgroups could be read, so a pin that is missing from `by_pod` has no process
-    checked: Mapping[str, CheckedPod] = field(default_factory=dict)  # by UID; Guaranteed pods only
+    checked: Mapping[str, CheckedPod] = frozendict()  # by UID; Guaranteed pods only
 
     @classmethod
     def from_verdicts(

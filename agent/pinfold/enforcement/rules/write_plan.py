@@ -64,7 +64,7 @@ class PoolChange:
     before: CPUSet
     after: CPUSet
     cgroups: Collection[CgroupKey] = ()
-    own: Mapping[CgroupKey, CPUSet] = field(default_factory=dict)  # the exclusive CPUs that some of them keep
+    own: Mapping[CgroupKey, CPUSet] = frozendict()  # the exclusive CPUs that some of them keep
 
 
 def pins(

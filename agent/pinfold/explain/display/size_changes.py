@@ -18,7 +18,7 @@ def describe_size_changes(record: PodRecord, arrow: str) -> dict[str, str]:
     for container in versions[-1]:
         sizes = [each.get(container, _UNSET) for each in versions]
         changes = []
-        for resource in sorted({name for each in sizes for name in (*each.requests, *each.limits)}):
+        for resource in sorted({*(*each.requests, *each.limits) for each in sizes}):
             requests = _format_steps(resource, [each.requests.get(resource) for each in sizes], arrow)
             limits = _format_steps(resource, [each.limits.get(resource) for each in sizes], arrow)
             steps = {"": requests} if requests == limits else {" request": requests, " limit": limits}

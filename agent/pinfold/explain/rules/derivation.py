@@ -5,7 +5,7 @@ would fit. They are computed after the decision, so they do not slow down admiss
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate
 
@@ -48,7 +48,7 @@ class NUMAReport:
     group: NodeMask = 0
     free_in_group: int = 0
     # pod -> the unallocated amount that is kept for its resize or for what it has lost; not part of `free`
-    set_aside: Mapping[str, int] = field(default_factory=dict)
+    set_aside: Mapping[str, int] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +92,8 @@ class Derivation:
     all_in_the_way: tuple[str, ...] = ()  # if no single pod is enough: pods that must all be deleted
     rule: str = ""  # a description of the deciding rule
     # container ("" for the pod) -> the NUMA nodes of its exclusive CPUs
-    cpu_nodes: Mapping[str, NodeMask] = field(default_factory=dict)
-    shared: Mapping[str, SharingReason] = field(default_factory=dict)  # container -> why it has no exclusive CPUs
+    cpu_nodes: Mapping[str, NodeMask] = frozendict()
+    shared: Mapping[str, SharingReason] = frozendict()  # container -> why it has no exclusive CPUs
 
 
 def contain_search_errors[Verdict: (AdmissionResult, Derivation)](

@@ -95,10 +95,10 @@ class PodFacts:
     """
 
     verification: NodeVerification = field(default_factory=NodeVerification)
-    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # why the devices are not beside the CPUs
-    late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the containers that started unpinned
+    misaligned: Mapping[str, PodProblem] = frozendict()  # why the devices are not beside the CPUs
+    late_starts: Mapping[str, tuple[str, ...]] = frozendict()  # the containers that started unpinned
     held: Collection[str] = ()  # the unplaced pods whose containers are kept from starting
-    widened: Mapping[str, PodProblem] = field(default_factory=dict)  # see `pinfold.policies.memorymanager.widened`
+    widened: Mapping[str, PodProblem] = frozendict()  # see `pinfold.policies.memorymanager.widened`
     limit_sharers: Collection[str] = ()  # the pods whose shared containers get the rest of their CPU limit
     devices: NodeDevices = NO_DEVICES
     suspension: SharingReason | None = None  # why no allocation is in force; see suspension.py
@@ -126,7 +126,7 @@ class Advice:
 
     state: State
     node: AdmissionNode | None  # on which the advice for a pin is tried
-    resize_hints: Mapping[str, str] = field(default_factory=dict)  # what would end each waiting resize, by UID
+    resize_hints: Mapping[str, str] = frozendict()  # what would end each waiting resize, by UID
 
 
 def list_findings(

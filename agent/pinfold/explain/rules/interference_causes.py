@@ -78,9 +78,9 @@ class ActivitySnapshot:
     """A snapshot of the machine's CPU times, threads and interrupts."""
 
     seconds: float  # monotonic
-    times: Mapping[int, CPUTimes] = field(default_factory=dict)
-    threads: Mapping[int, ThreadSnapshot] = field(default_factory=dict)
-    interrupts: Mapping[int, InterruptSnapshot] = field(default_factory=dict)
+    times: Mapping[int, CPUTimes] = frozendict()
+    threads: Mapping[int, ThreadSnapshot] = frozendict()
+    interrupts: Mapping[int, InterruptSnapshot] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,8 +89,8 @@ class ActivitySnapshotPair:
 
     before: ActivitySnapshot
     after: ActivitySnapshot
-    containers: Mapping[int, str] = field(default_factory=dict)  # PID -> "namespace/pod/container"
-    cgroups: Mapping[int, str] = field(default_factory=dict)  # PID -> its cgroup in systemd's hierarchy
+    containers: Mapping[int, str] = frozendict()  # PID -> "namespace/pod/container"
+    cgroups: Mapping[int, str] = frozendict()  # PID -> its cgroup in systemd's hierarchy
     cgroup_version: int = 2
     isolated: Collection[str] = ()  # the enabled parts of host isolation
 
@@ -107,7 +107,7 @@ class DiagnosedWorkload:
     pids: Collection[int]
     siblings: CPUSet = field(default_factory=CPUSet)  # the other SMT threads of its cores
     nodes: Collection[int] = ()  # the NUMA nodes of its CPUs
-    memory: Mapping[int, int] = field(default_factory=dict)  # bytes by NUMA node
+    memory: Mapping[int, int] = frozendict()  # bytes by NUMA node
     others_share: float | None = None  # the share of its CPU time that other tasks used between the snapshots
     is_pin: bool = False  # `pinfold pin` has created its pod
 

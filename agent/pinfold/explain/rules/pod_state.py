@@ -6,7 +6,7 @@ A waiting pod is shown as `unplaced` after a restart of the agent, until the kub
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.explain.rules.derivation import asked_amounts
 from pinfold.explain.rules.findings import FindingKind, Findings
@@ -41,7 +41,7 @@ class PodState:
     conditions: tuple[Condition, ...] = ()
     record: PodRecord | None = None
     # by resource, if they differ: the exclusive CPUs or pinned bytes that the pod has, and those that it requests
-    sizes: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    sizes: Mapping[str, tuple[int, int]] = frozendict()
 
     @property
     def is_waiting(self) -> bool:

@@ -21,7 +21,7 @@ class QueueFinding:
 
     verdict: QueueVerdict = field(default_factory=QueueVerdict)
     wait: WaitPreview = field(default_factory=WaitPreview)
-    names: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" of each victim, by UID
+    names: Mapping[str, str] = frozendict()  # "namespace/name" of each victim, by UID
     rejection: RejectedPod | None = None  # of a new pod; it replaces the node's result
     rule: str = ""  # the rule behind that rejection
 

@@ -47,7 +47,7 @@ class WaitingPods:
     node: NodeCapacity
     state: State
     seen: Observation
-    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)
+    rejected: Mapping[str, RejectedPod] = frozendict()
     handlers: Handlers = ()
     # see `Managers`; a search that it ends is repeated by the next reader
     before_trial: Callable[[], None] = lambda: None

@@ -54,7 +54,7 @@ class DesiredIsolation:
 
     parts: frozenset[IsolationTarget] = frozenset()
     exclusive: CPUSet = field(default_factory=CPUSet)
-    nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
+    nodes: Mapping[int, CPUSet] = frozendict()  # the online CPUs of each NUMA node
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
     boot_isolated: CPUSet = field(default_factory=CPUSet)  # the CPUs of `isolcpus=`; host activity is not moved to them
     pins: tuple[WatchedPin, ...] = ()  # their CPUs are part of `exclusive`
@@ -131,11 +131,11 @@ class SavedAffinity:
 class OriginalHostAffinities:
     """The host's original CPU affinities, saved so that they can be restored. They are valid until the next reboot."""
 
-    saved: Mapping[Key, SavedAffinity] = field(default_factory=dict)
+    saved: Mapping[Key, SavedAffinity] = frozendict()
     # IRQ number -> handler names, recorded while any interrupt setting is saved. An IRQ that is not listed is new.
-    irqs: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    irqs: Mapping[str, tuple[str, ...]] = frozendict()
     # irqbalance's PID -> the CPUs that irqbalance had banned without pinfold
-    bans: Mapping[int, CPUSet] = field(default_factory=dict)
+    bans: Mapping[int, CPUSet] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +228,7 @@ def list_written_cpusets(originals: OriginalHostAffinities, cgroup: str) -> list
     """Return the cpusets that pinfold may have given a cgroup and its ancestors."""
     groups = (PurePosixPath(cgroup), *PurePosixPath(cgroup).parents)
     saved = (originals.saved.get((IsolationTarget.SERVICES, str(each))) for each in groups)
-    return [cpus for each in saved if each is not None for cpus in each.written | each.wider]
+    return [*each.written | each.wider for each in saved if each is not None]
 
 
 def list_explained_affinities(

@@ -38,11 +38,11 @@ DETAILS_SCHEMA = 2  # 1 has the records of state schema 3
 class AllocationDetails:
     """The parts of an agent's state that decide who gets released resources. All keys are pod UIDs."""
 
-    devices: Mapping[str, Mapping[str, DeviceNodes]] = field(default_factory=dict)  # by container, in any QoS class
+    devices: Mapping[str, Mapping[str, DeviceNodes]] = frozendict()  # by container, in any QoS class
     reservations: tuple[ResizeReservation, ...] = ()  # named by UID; the admission inputs do not count them as free
-    waiting: Mapping[str, PodRecord] = field(default_factory=dict)  # unplaced or being resized, in admission order
+    waiting: Mapping[str, PodRecord] = frozendict()  # unplaced or being resized, in admission order
     grants: Grants = field(default_factory=Grants)  # the waiting pods' allocations, by container
-    admitted: Mapping[str, float] = field(default_factory=dict)  # Unix times of the admissions during a resize's wait
+    admitted: Mapping[str, float] = frozendict()  # Unix times of the admissions during a resize's wait
 
 
 NO_DETAILS = AllocationDetails()

@@ -54,7 +54,7 @@ class PublishedTopology:
 
     policies: NodePolicies | None = None
     # `free` holds the zone's `available` value
-    zones: Mapping[int, Mapping[str, Amounts]] = field(default_factory=dict)
+    zones: Mapping[int, Mapping[str, Amounts]] = frozendict()
     status: AgentStatus | None = None
     heartbeat: Heartbeat | None = None
     admission: str = ""  # the raw admission annotation; decoded only where it is needed

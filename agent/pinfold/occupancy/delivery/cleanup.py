@@ -106,7 +106,7 @@ def _node_name_of_pod(pod: Object) -> str:
     required = (
         spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
     )
-    fields = (field for term in required.get("nodeSelectorTerms", ()) for field in term.get("matchFields", ()))
+    fields = (*term.get("matchFields", ()) for term in required.get("nodeSelectorTerms", ()))
     return str(spec.get("nodeName") or next((field["values"][0] for field in fields), pod["metadata"]["name"]))
 
 

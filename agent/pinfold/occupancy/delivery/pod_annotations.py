@@ -381,7 +381,7 @@ class PodAnnotationWriter:
             (str(metadata["namespace"]), str(metadata["name"])),
             object_uid,
             tuple(map(annotations.get, keys)),
-            tuple(name for key in keys if key in annotations for name in _other_field_managers(managed_fields, key)),
+            tuple(*_other_field_managers(managed_fields, key) for key in keys if key in annotations),
         )
 
     def _record_foreign_change(self, uid: str, listed: _ListedPod) -> None:

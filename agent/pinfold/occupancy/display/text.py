@@ -61,7 +61,7 @@ def format_pod_sizes(
     if not pods:
         yield "no pods"
         return
-    rows = [row for pod in pods for row in _build_pod_rows(pod, wide=wide)]
+    rows = [*_build_pod_rows(pod, wide=wide) for pod in pods]
     heads = (
         "POD",
         *(["CONTAINER"] if wide else []),
@@ -98,7 +98,7 @@ def _describe_missing_amount(missing: Mapping[str, Any]) -> str:
 def _build_pod_rows(pod: Mapping[str, Any], *, wide: bool) -> Iterator[dict[str, str | Cell]]:
     parts = [("(pod)", pod), *((each["name"], each) for each in (pod["containers"] if wide else ()))]
     for container, part in parts:
-        for name in sorted({name for key in _SIZES.values() for name in part[key]}) or ["cpu"]:
+        for name in sorted({*part[key] for key in _SIZES.values()}) or ["cpu"]:
             sizes = [part[key].get(name, "0") for key in _SIZES.values()]
             amounts = [Quantity.parse(each) for each in sizes]
             tone = Tone.PLAIN if len(set(amounts)) == 1 else Tone.WARNING

@@ -265,7 +265,7 @@ def _with_devices_and_memory_groups(
 ) -> PodOccupancy:
     """Add a pod's devices, counted as in the zones, and its memory groups."""
     local: dict[int, Counter[str]] = {}
-    for name, masks in (each for resources in devices.values() for each in resources.items()):
+    for name, masks in (*resources.items() for resources in devices.values()):
         for mask, count in count_by_nodes(masks).items():
             for node in node_ids(mask):
                 local.setdefault(node, Counter())[name] += count

@@ -25,7 +25,7 @@ class Held:
     """The CPUs and memory that are allocated exclusively in one NUMA zone."""
 
     cpus: CPUSet = field(default_factory=CPUSet)
-    memory: Mapping[str, int] = field(default_factory=dict)  # resource type -> bytes
+    memory: Mapping[str, int] = frozendict()  # resource type -> bytes
 
 
 type Holdings = Mapping[int, Held]  # NUMA node -> allocation; nodes without one are omitted
@@ -86,7 +86,7 @@ class PodOccupancy:
     shortage: PodShortage | None = None
     needs_mark: bool = False  # not encoded; see `PendingPod`
     # The remaining fields are only for the pod's annotations.
-    devices: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA node -> resource -> local devices
+    devices: Mapping[int, Mapping[str, int]] = frozendict()  # NUMA node -> resource -> local devices
     # the pinned bytes by memory group and resource; None if the pod cannot have any, or they are not decided yet
     memory_groups: Mapping[NodeMask, Mapping[str, int]] | None = None
     is_static: bool = False  # the API server has only a mirror pod, with another UID
@@ -114,7 +114,7 @@ class Zone:
     reserved: CPUSet
     exclusive: CPUSet
     distances: Mapping[int, int]  # NUMA node -> ACPI distance, including this node
-    devices: Mapping[str, Amounts] = field(default_factory=dict)  # local device counts by device plugin resource
+    devices: Mapping[str, Amounts] = frozendict()  # local device counts by device plugin resource
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class Occupancy:
     pods: Mapping[str, PodOccupancy]
     bound: tuple[BoundPod, ...] | None = None  # None if the bound pods are unknown
     status: StatusAnnotations | None = None  # only for the API server; it changes without a new generation
-    pending: Mapping[str, PendingPod] = field(default_factory=dict)  # by UID, in queue order
+    pending: Mapping[str, PendingPod] = frozendict()  # by UID, in queue order
     pinning: Pinning = Pinning.ON  # not encoded; the policies and zones reflect it
 
     @property

@@ -69,7 +69,7 @@ class Queue:
     preempt_min_runtime: float | None = None
     reclaim_min_runtime: float | None = None
     unset_limits: frozenset[ResourceName] = frozenset()  # resources whose limit is omitted, and therefore 0
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +157,7 @@ class PodGroup:
     min_non_preemptible: int | None = None
     stale_since: float | None = None  # the Unix time since which fewer than the minimum pods are running
     stale_seconds: float | None = None  # the grace period before a stale group is evicted; negative means never
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = frozendict()
     preferred_level: str = ""  # see `Subgroup`
 
 
@@ -169,6 +169,6 @@ class ClusterNode:
     allocatable: ResourceList = field(default_factory=dict)
     gpu_memory_mib: int | None = None
     not_ready: str = ""  # why the node is unschedulable and excluded from cluster capacity
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = frozendict()
     taints: tuple[Taint, ...] = ()
     resize_rule: ResizeRule = ResizeRule.PER_CONTAINER  # that of its kubelet's version

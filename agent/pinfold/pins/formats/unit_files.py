@@ -176,10 +176,10 @@ def _merge_files(files: UnitFiles, name: str, aliases: Mapping[str, list[str]]) 
     others = [each.replace("@.", f"@{instance}.") for each in aliases.get(template, ())] if instance else []
     chosen: dict[str, DropIn] = {}  # among files of the same name, the first one wins
     for directories in (*map(_drop_in_directories, (name, *aliases.get(name, ()), *others)), [kind]):
-        candidates = (each for directory in directories for each in files.drop_ins.get(directory, ()))
+        candidates = (*files.drop_ins.get(directory, ()) for directory in directories)
         for each in sorted(candidates, key=lambda each: each.rank):
             chosen.setdefault(each.name, each)
-    lines = (*fragment, *(line for each in sorted(chosen) for line in chosen[each].assignments))
+    lines = (*fragment, *(*chosen[each].assignments for each in sorted(chosen)))
     return [each for each in lines if each.section == kind.capitalize()]
 
 

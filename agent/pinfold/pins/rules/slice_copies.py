@@ -138,4 +138,4 @@ def _format_sections(lines: Sequence[Line], own_section: str) -> list[str]:
     sections: dict[str, list[str]] = {}
     for line in lines:
         sections.setdefault("Unit" if line.section == "Unit" else own_section, []).append(f"{line.name}={line.text}")
-    return [word for section, texts in sections.items() for word in (f"[{section}]", *texts)]
+    return [*(f"[{section}]", *texts) for section, texts in sections.items()]

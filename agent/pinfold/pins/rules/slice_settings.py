@@ -13,7 +13,7 @@ For a container, `pinfold pin` only warns. `pinfold exec` makes no such check.
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from pinfold.enforcement.rules.pin_limits import (
@@ -61,12 +61,12 @@ class Unit:
 
     name: str
     lines: Sequence[Line] = ()
-    values: Mapping[str, object] = field(default_factory=dict)
+    values: Mapping[str, object] = frozendict()
 
     def select(self, family: str) -> SettingGroup:
         """Return the unit's settings of one family."""
         values = {name: value for name, value in self.values.items() if family_of(name) == family}
-        lines = [line for name in values for line in select_effective_lines(self.lines, name)]
+        lines = [*select_effective_lines(self.lines, name) for name in values]
         return SettingGroup(self.name, family, lines, values)
 
 

@@ -5,7 +5,7 @@ fingerprint that distinguishes a resize from other edits.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from fractions import Fraction
 
 from pinfold.errors import BadInputError
@@ -132,7 +132,7 @@ class PodManifest:
     kind: str = "pod"  # the kind of the owning object, for messages
     prefix: str = ""  # the path of a template in its owner, such as "spec.template."
     # the fields that are not below `prefix`: their path in the pod -> their path in the owner
-    origins: Mapping[str, str] = field(default_factory=dict)
+    origins: Mapping[str, str] = frozendict()
 
     def locate(self, path: str) -> str:
         """Return the path in the owner for the path of a field in the pod."""

@@ -51,7 +51,7 @@ class NodePod:
     terminal: bool = False  # phase Succeeded or Failed
     # the last running container in start order, according to the status; "" if none is running
     running: str = ""
-    instances: Mapping[str, str] = field(default_factory=dict)  # container id -> name
+    instances: Mapping[str, str] = frozendict()  # container id -> name
     controller: str = ""  # the kind of its controlling owner; "" if it has none
     controller_name: str = ""
     # the desired and actual resources, if they differ from the allocated ones

@@ -212,7 +212,7 @@ class ManifestDirectory:
     def _list_findings(self) -> Iterable[Problem]:
         for name, file in self._files.items():
             if file.findings is None:
-                file.findings = [problem for pod in file.pods for problem in self._lint(pod, name)]
+                file.findings = [*self._lint(pod, name) for pod in file.pods]
             yield from file.findings
 
     def _lint(self, desired: DesiredPod, file_name: str) -> Iterable[Problem]:

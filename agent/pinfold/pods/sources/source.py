@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pinfold.errors import AgentError
@@ -39,8 +39,8 @@ class SourceView:
     fault: str = ""  # the current read error; empty while the source is reachable
     problems: tuple[Problem, ...] = ()  # one message for each invalid object
     # the labels and annotations without an effect, by "namespace/name"; other pods are omitted
-    ignored_keys: Mapping[str, tuple[LintFinding, ...]] = field(default_factory=dict)
-    instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
+    ignored_keys: Mapping[str, tuple[LintFinding, ...]] = frozendict()
+    instances: Mapping[str, ContainerCgroup] = frozendict()  # by container id
     running: frozenset[str] = frozenset()  # UIDs of pods whose status has a running container
     deleted: frozenset[str] = frozenset()  # UIDs of the pods whose deletion the source has reported
     heard: float = 0.0  # time.monotonic() of the last contact with the server; 0 if there was none

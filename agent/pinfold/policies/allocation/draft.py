@@ -57,11 +57,11 @@ class AdmissionDraft:
     pod_memory: Blocks = ()
     # CPUs and memory of init containers that terminate before the next container starts
     cpu_reuse: CPUSet = field(default_factory=CPUSet)
-    memory_reuse: Mapping[NodeMask, Mapping[str, int]] = field(default_factory=dict)
+    memory_reuse: Mapping[NodeMask, Mapping[str, int]] = frozendict()
     affinities: dict[str, Hint] = field(default_factory=dict)
     merges: list[MergeStep] = field(default_factory=list)
     # container ("" for the pod-level allocation) -> the CPUs it may use, ordinary or isolated; empty if unrestricted
-    kinds: Mapping[str, CPUSet] = field(default_factory=dict)
+    kinds: Mapping[str, CPUSet] = frozendict()
     numa_order: tuple[int, ...] = ()  # see `DeviceHints.order`
     devices: PodDevices | None = None  # see `DeviceHints.source`
     pod_nodes: NodeMask = 0  # see `choose_pod_nodes`

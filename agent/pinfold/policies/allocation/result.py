@@ -21,7 +21,7 @@ class AdmissionResult:
     reason: str = ""
     message: str = ""
     hint: str = ""
-    affinities: Mapping[str, Hint] = field(default_factory=dict)  # container -> the merged hint of its allocation
+    affinities: Mapping[str, Hint] = frozendict()  # container -> the merged hint of its allocation
     merges: tuple[MergeStep, ...] = ()  # every hint merge, in order
     rule: str = ""  # a description of the rule that rejected the pod
     shortage: LackOfRoom | None = None  # see `RejectionError`

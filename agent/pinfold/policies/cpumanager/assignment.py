@@ -145,7 +145,7 @@ def _take_threads_across_cores(topology: CPUTopology, free_cpus: int, cpu_count:
         return (1 << cpu for cpus in rounds for cpu in cpus if cpu is not None)
 
     return _take_individual_cpus(
-        (cpu for socket in _sort_available_sockets(topology, free_cpus) for cpu in interleave_core_threads(socket)),
+        (*interleave_core_threads(socket) for socket in _sort_available_sockets(topology, free_cpus)),
         free_cpus,
         cpu_count,
     )
@@ -230,9 +230,8 @@ def _sort_top_level_numa_nodes_or_sockets(topology: CPUTopology, free_cpus: int)
 def _sort_second_level_numa_nodes_or_sockets(topology: CPUTopology, free_cpus: int) -> list[int]:
     inner_of = topology.inner_of
     return [
-        inner
+        *_sort_by_fewest_free_cpus(inner_of[outer], free_cpus, outer)
         for outer in _sort_top_level_numa_nodes_or_sockets(topology, free_cpus)
-        for inner in _sort_by_fewest_free_cpus(inner_of[outer], free_cpus, outer)
     ]
 
 
@@ -255,18 +254,16 @@ def _sort_available_sockets(topology: CPUTopology, free_cpus: int) -> list[int]:
 def _sort_available_cores(topology: CPUTopology, free_cpus: int) -> Iterable[int]:
     cores_of = topology.cores_of
     return (
-        core
+        *_sort_by_fewest_free_cpus(cores_of[inner], free_cpus, inner)
         for inner in _sort_second_level_numa_nodes_or_sockets(topology, free_cpus)
-        for core in _sort_by_fewest_free_cpus(cores_of[inner], free_cpus, inner)
     )
 
 
 def _sort_available_uncore_caches(topology: CPUTopology, free_cpus: int) -> list[int]:
     uncores_of = topology.uncores_of
     return [
-        uncore
+        *_sort_by_fewest_free_cpus(uncores_of[numa], free_cpus, numa)
         for numa in _sort_available_numa_nodes(topology, free_cpus)
-        for uncore in _sort_by_fewest_free_cpus(uncores_of[numa], free_cpus, numa)
     ]
 
 

@@ -5,7 +5,7 @@ chosen. The kubelet's algorithm then chooses the CPUs within each region.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import CPUSet, bits, union, union_of
 from pinfold.policies.cpumanager.assignment import NotEnoughCPUs
@@ -20,7 +20,7 @@ class Division:
     """Where the CPUs of a container, or of a pod, belong. The regions are disjoint, and consist of whole NUMA nodes."""
 
     anchors: Anchors
-    gpus: Mapping[CPUSet, int] = field(default_factory=dict)  # the regions that have its GPUs, and how many
+    gpus: Mapping[CPUSet, int] = frozendict()  # the regions that have its GPUs, and how many
     others: tuple[CPUSet, ...] = ()  # the rest of the machine: first beside its other devices, then by distance
 
     @property

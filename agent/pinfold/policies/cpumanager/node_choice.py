@@ -29,8 +29,8 @@ class Anchors:
     """What draws a cpuset to some NUMA nodes."""
 
     distances: NUMADistances
-    gpus: Mapping[NodeMask, int] = field(default_factory=dict)  # how many are local to these nodes
-    other_devices: Mapping[NodeMask, int] = field(default_factory=dict)
+    gpus: Mapping[NodeMask, int] = frozendict()  # how many are local to these nodes
+    other_devices: Mapping[NodeMask, int] = frozendict()
     memory: NodeMask = 0  # the nodes on which its memory is already pinned
     memory_groups: tuple[NodeMask, ...] = ()  # its memory can cover the nodes of any one of these
     pod: NodeMask = 0  # in scope pod: the nodes that the pod uses in any case

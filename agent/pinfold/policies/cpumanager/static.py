@@ -280,9 +280,8 @@ def _search_whole_cores(
     levels = [topology.uncore_masks] if manager.options.prefer_uncore else []
     levels += [topology.numa_masks, topology.socket_masks]
     parts = [
-        part
+        *sorted((free & aligned[0] & CPUSet(mask) for mask in masks.values()), key=len)
         for masks in (levels if min_numa_nodes <= 1 else ())
-        for part in sorted((free & aligned[0] & CPUSet(mask) for mask in masks.values()), key=len)
     ]
 
     def preferred(region: CPUSet) -> list[CPUSet]:

@@ -63,7 +63,7 @@ def allocate_memory(
 
 def check_page_sizes(machine: MachineState, request: Request) -> None:
     """Raise MemoryAllocationError if no NUMA node has the requested hugepage size (kubelet 1.36 crashes in this case)."""
-    known = {resource for state in machine.values() for resource in state.memory}
+    known = {*state.memory for state in machine.values()}
     for resource, size in sorted(request.items()):
         if size and resource not in known:
             raise MemoryAllocationError(

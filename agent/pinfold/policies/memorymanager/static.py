@@ -100,7 +100,7 @@ def container_request(container: Container) -> dict[str, int]:
 def pod_request(pod: Pod) -> dict[str, int]:
     """Return the peak memory requests of a pod's containers, in bytes by resource, counting sidecars as in KEP-753."""
     requests = [(container.kind, container_request(container)) for container in pod.containers]
-    resources = dict.fromkeys(resource for _, request in requests for resource in request)
+    resources = dict.fromkeys(*request for _, request in requests)
     return {
         resource: most_at_once((kind, request.get(resource, 0)) for kind, request in requests) for resource in resources
     }

@@ -23,7 +23,7 @@ type Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
 
 def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
     """Return the memory blocks that a pod occupies: its pod-level blocks if it has any, otherwise its containers' blocks."""
-    return tuple(block for blocks in blocks_by_owner(memory, uid).values() for block in blocks)
+    return tuple(*blocks for blocks in blocks_by_owner(memory, uid).values())
 
 
 def find_memory_groups(memory: MemoryState) -> frozenset[NodeMask]:

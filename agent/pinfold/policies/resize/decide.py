@@ -11,7 +11,7 @@ Source: kubelet allocation/allocation_manager.go (sortPendingResizes too) and po
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from pinfold.model.cpuset import node_ids
@@ -50,7 +50,7 @@ class ResizeResult:
     reason: str = ""  # an identifier for Events and metrics; "" if the resize is allocated
     message: str = ""
     shortfall: tuple[Shortfall, ...] = ()
-    affinities: Mapping[str, Affinity] = field(default_factory=dict)  # the merged hints of the containers that grew
+    affinities: Mapping[str, Affinity] = frozendict()  # the merged hints of the containers that grew
     hint: str = ""  # what to do about a rejection
 
 

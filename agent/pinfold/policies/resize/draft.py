@@ -55,7 +55,7 @@ class ResizeDraft:
     may_pin: bool = False  # a container in the shared pool may get exclusive CPUs
     is_partial: bool = False  # `asked` is only a part of the pod's request, so its containers' slices may not all fit
     region: CPUSet | None = None  # for a repair: the only CPUs that may be added, all of one pool
-    memory_before: Mapping[str, Blocks] = field(default_factory=dict)  # `memory` at the start of the attempt
+    memory_before: Mapping[str, Blocks] = frozendict()  # `memory` at the start of the attempt
     pod_nodes: NodeMask = 0  # in scope pod: the NUMA nodes for the increases of all containers
 
     @classmethod

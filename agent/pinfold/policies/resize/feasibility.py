@@ -49,7 +49,7 @@ def find_device_affinities(managers: Managers, devices: PodDevices) -> dict[str,
     machine, found = managers.machine, {}
     hints = device_hints(machine.numa_mask, devices)
     for name, held in devices.containers.items():
-        if nodes := union_of(mask for masks in held.values() for mask in count_by_nodes(masks)):
+        if nodes := union_of(*count_by_nodes(masks) for masks in held.values()):
             own = hints.pod if managers.effective_scope is TopologyScope.POD else hints.containers.get(name)
             best = merge(machine.numa_mask, machine.distances, managers.topology, [own]).best
             found[name] = Affinity(nodes, best.preferred)

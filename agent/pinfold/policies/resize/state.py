@@ -6,7 +6,7 @@ conditions are the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-128
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from pinfold.model.pod import (
@@ -180,7 +180,7 @@ def answered(record: PodRecord, verdict: ResizeResult) -> PodRecord:
 class Actuation:
     """The result of writing the pods' CPU and memory settings to their cgroups."""
 
-    errors: Mapping[str, str] = field(default_factory=dict)  # pod UID -> why its sizes are not applied
+    errors: Mapping[str, str] = frozendict()  # pod UID -> why its sizes are not applied
     unsettled: frozenset[str] = frozenset()  # pods whose new cgroup settings are not all written yet
 
 

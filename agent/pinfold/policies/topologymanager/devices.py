@@ -24,7 +24,7 @@ _MAX_MASKS = 20_000  # the search limit for devices that are local to several no
 class DeviceHints:
     """The topology hints for a pod's devices."""
 
-    containers: Mapping[str, ProviderHints] = field(default_factory=dict)  # container -> hints for its devices
+    containers: Mapping[str, ProviderHints] = frozendict()  # container -> hints for its devices
     pod: ProviderHints = None  # hints for all devices together, for scope pod
     order: tuple[int, ...] = ()  # the NUMA nodes by preference, for a pod without devices; empty for ascending IDs
     # the input of these hints, for `pinfold.policies.allocation.locality`; None to allocate by the hints alone
@@ -99,7 +99,7 @@ def describe_devices(resource: str, masks: Sequence[NodeMask]) -> str:
 
 def numa_nodes_of_devices(device_nodes: DeviceNodes) -> NodeMask:
     """Return the NUMA nodes that have any of these devices."""
-    return union_of(mask for masks in device_nodes.values() for mask in count_by_nodes(masks))
+    return union_of(*count_by_nodes(masks) for masks in device_nodes.values())
 
 
 def merge_container_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:

@@ -6,7 +6,7 @@ The kubelet checks all 2^n - 1 sets of NUMA nodes, and lists a hint for each set
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.model.cpuset import NodeMask, bits
 
@@ -44,7 +44,7 @@ class CapacityHints:
     preferred_size: int
     required: NodeMask = 0
     others: tuple[NodeMask, ...] = ()  # additional hints that the rule does not cover
-    sockets: Mapping[int, int] = field(default_factory=dict)  # NUMA id -> bitmask of its sockets
+    sockets: Mapping[int, int] = frozendict()  # NUMA id -> bitmask of its sockets
     socket_count: int = 0
     exact: bool = True  # False if the search budget ran out, so that `preferred_size` is only a lower bound
 

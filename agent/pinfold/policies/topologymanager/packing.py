@@ -81,7 +81,7 @@ class Packing:
     def __init__(self, nodes: NodeMask, slacks: Sequence[Slack], budget: Budget) -> None:
         self.nodes, self.slacks, self.budget = nodes, slacks, budget
         self.ids = node_ids(nodes)
-        self.room: Room = tuple(limit for slack in slacks for limit in slack.limits)
+        self.room: Room = tuple(*slack.limits for slack in slacks)
         self._index_ranges_by_resource = _index_ranges_by_resource(slacks)
         self._identical_families = [
             [span for span, other in zip(self._index_ranges_by_resource, slacks, strict=True) if other is slack]

@@ -361,9 +361,8 @@ def _diagnose(
 def describe_misalignment(managers: Managers, grants: Grants, uid: str, devices: PodDevices) -> str:
     """Describe the devices of a pod's containers that are on other NUMA nodes than their allocation; "" if there are none."""
     return "; ".join(
-        text
+        *_describe_misaligned_devices(managers, grants, uid, name, held, devices.allocatable)
         for name, held in (sorted(devices.containers.items()) if managers.aligned else ())
-        for text in _describe_misaligned_devices(managers, grants, uid, name, held, devices.allocatable)
     )
 
 
@@ -451,7 +450,7 @@ def _is_needlessly_spread(
     if len(select_accelerators(device_nodes).counts) > 1:
         return False
     local = {name: select_devices(masks, -1) for name, masks in device_nodes.items() if not is_driver_name(name)}
-    if reduce(and_, (mask for each in local.values() for mask in each.counts), -1):
+    if reduce(and_, (*each.counts for each in local.values()), -1):
         return False
     assignable = (managers.cpu.managed - managers.cpu.reserved).mask if managers.cpu is not None else 0
 

@@ -28,7 +28,7 @@ ClaimResult = tuple[AllocatedDevice, ...] | str  # a claim's devices, or why the
 class ClaimableDevices:
     """The devices in a node's ResourceSlices."""
 
-    numa_nodes: Mapping[DeviceID, int | None] = field(default_factory=dict)
+    numa_nodes: Mapping[DeviceID, int | None] = frozendict()
     by_driver: DeviceNodes = field(default_factory=dict)  # only devices with a NUMA node
     pools: frozenset[str] = frozenset()  # the pools whose devices must be in `numa_nodes`
     error: str = ""  # why devices may be missing from any pool

@@ -71,7 +71,7 @@ class Reconciliation:
     decisions: list[Decision] = field(default_factory=list)
     accepted: dict[str, Pod] = field(default_factory=dict)  # UID -> the pod before the resize that its kubelet accepted
     uids: Sequence[str] | None = None  # the existing pods to process; None for all
-    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # `refused` of the previous reconciliation
+    rejected: Mapping[str, RejectedPod] = frozendict()  # `refused` of the previous reconciliation
     wanted: Sequence[DesiredPod] = ()  # the desired pods with their UIDs, once the terminated pods are released
     handlers: Handlers = ()
     # the edits that a handler applies itself, ahead of the resizes

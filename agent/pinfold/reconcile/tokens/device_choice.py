@@ -72,7 +72,7 @@ class DeviceInventory:
         allocatable |= {driver: tuple(count_by_nodes(masks)) for driver, masks in devices.claimable.items()}
         empty = cls(allocatable, allocatable, devices.kubelet_policy, devices.kubelet_scope, devices.has_tokens)
         empty = replace(empty, unpinned=find_unpinned_cpus(state, devices))
-        return empty.without([held for containers in devices.pods.values() for held in containers.values()])
+        return empty.without([*containers.values() for containers in devices.pods.values()])
 
     def without(self, assigned: Collection[DeviceNodes]) -> DeviceInventory:
         """Return the inventory after these devices have been assigned."""

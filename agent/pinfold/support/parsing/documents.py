@@ -593,7 +593,7 @@ def _check_size_and_depth(value: Value, line: int, max_values: int) -> None:
         seen += len(level)
         if seen > max_values:
             raise DocumentError(line, f"the document has more than {max_values} values")
-        level = [member for each in level for member in _get_child_values(each)]
+        level = [*_get_child_values(each) for each in level]
         if not level:
             return
     raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")

@@ -16,7 +16,7 @@ class Request:
     """An HTTP request."""
 
     path: str  # without the query string
-    query: Mapping[str, str] = field(default_factory=dict)  # the last value of each parameter; "" if it has no value
+    query: Mapping[str, str] = frozendict()  # the last value of each parameter; "" if it has no value
     method: str = "GET"  # GET, HEAD or POST
     body: bytes = b""
     peer: str = ""  # common name of the client certificate; "" if there is none
@@ -32,7 +32,7 @@ class Response:
     body: str | bytes
     content_type: str = TEXT
     status: int = 200
-    headers: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = frozendict()
     last: bool = False  # close the connection afterwards, so that the client may reconnect to another server
 
 

@@ -178,7 +178,7 @@ def check_unit_enabled(root: Path) -> Iterator[CheckResult]:
     if not any(os.path.lexists(root / directory / _UNIT) for directory in _UNIT_DIRECTORIES):
         return
     links = (root / directory for directory in _UNIT_DIRECTORIES)
-    wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
+    wanted = (*path.glob(f"*.{kind}") for path in links for kind in ("wants", "requires"))
     masked = os.path.realpath(root / _UNIT_DIRECTORIES[0] / _UNIT) == os.devnull
     if not masked and any(os.path.lexists(directory / _UNIT) for directory in wanted):
         yield CheckResult("unit", Severity.OK, f"{_UNIT} is enabled")
@@ -331,7 +331,7 @@ def check_host_processes(
         return
     try:
         hierarchy = detect_hierarchy(cgroup_mount)
-        owners = {pid for group in container_cgroups if hierarchy.exists(group) for pid in hierarchy.list_pids(group)}
+        owners = {*hierarchy.list_pids(group) for group in container_cgroups if hierarchy.exists(group)}
         found = [process.info["name"] for process in find_host_processes_on_cpus(exclusive, owners)]
     except (AgentError, OSError) as error:
         yield CheckResult("strangers", Severity.WARNING, f"cannot list processes: {error}", "run as root")

@@ -109,7 +109,7 @@ class Host:
     def list_enablement_links(self, unit: str = UNIT) -> list[Path]:
         """Return the links that start one of pinfold's units at boot."""
         units = self.path(UNIT_DIRECTORY)
-        directories = (each for kind in ("wants", "requires") for each in sorted(units.glob(f"*.{kind}")))
+        directories = (*sorted(units.glob(f"*.{kind}")) for kind in ("wants", "requires"))
         return [each / unit for each in directories if (each / unit).is_symlink()]
 
 

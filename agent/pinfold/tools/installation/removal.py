@@ -268,9 +268,7 @@ class Removal:
     def _delete_state(self) -> Iterator[Step]:
         directory = self._state_directory
         if self.config.state.directory != _DEFAULT_STATE:  # it may contain other programs' files
-            yield from deletions(
-                [path for name in file_names.PATTERNS for path in sorted(directory.glob(name))], prune=1
-            )
+            yield from deletions([*sorted(directory.glob(name)) for name in file_names.PATTERNS], prune=1)
         sockets = (self.host.path(each.path) for each in configured_sockets(self.config))
         yield from deletions(each for each in sockets if each.is_socket() and not self._is_in_runtime_directory(each))
         plugins = self.host.path((self.config.devicePlugin or DevicePluginSection()).directory)

@@ -141,15 +141,15 @@ class Environment:
             for file in each.files or ()
         }
         files |= {Path(site, name) for site in sites for name in _LINK_TARGETS}
-        files |= {each for path in files for each in path.parent.glob(f"__pycache__/{path.stem}.*.pyc")}
+        files |= {*path.parent.glob(f"__pycache__/{path.stem}.*.pyc") for path in files}
         directories = set()
         if not is_shared:
-            files |= {path for pattern in _VENV_FILES for path in top.glob(pattern)}
-            directories = {path for pattern in _VENV_DIRECTORIES for path in top.glob(pattern)}
+            files |= {*top.glob(pattern) for pattern in _VENV_FILES}
+            directories = {*top.glob(pattern) for pattern in _VENV_DIRECTORIES}
         for path in files - ({self.program} if self.is_taken_over else set()):
             if path.is_relative_to(top):
                 path.unlink(missing_ok=True)
-        directories |= {parent for path in files | directories for parent in path.parents}
+        directories |= {*path.parents for path in files | directories}
         for directory in sorted(directories, reverse=True):
             if directory.is_relative_to(top):
                 with suppress(OSError):  # it has other files

@@ -149,7 +149,7 @@ class Kubectl:
         version = (pages[-1].get("metadata") or {}).get("resourceVersion") or ""
         for selection in selections[1:]:
             pages += self._read_pages(selection, resourceVersion=version, resourceVersionMatch=version and "Exact")
-        return [each for page in pages for each in page["items"]], version
+        return [*page["items"] for page in pages], version
 
     def watch(
         self, selection: Selection, version: str, count_seconds_left: Callable[[], float]

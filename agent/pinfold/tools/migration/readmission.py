@@ -14,7 +14,7 @@ managers.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from math import ceil
 from typing import Any
@@ -62,7 +62,7 @@ class RunningNode:
     devices: AssignedDevices | None = None  # None if they are unknown
     has_narrow_devices: bool = False  # whether a strict policy has chosen them, and so on the fewest NUMA nodes
     is_policy_assumed: bool = False  # `has_narrow_devices` is only assumed, and must be checked against `device_counts`
-    device_counts: Mapping[str, int] = field(default_factory=dict)  # the node's registered devices by resource
+    device_counts: Mapping[str, int] = frozendict()  # the node's registered devices by resource
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +239,7 @@ def _has_preferred_hint(kubelet: StartingKubelet, grants: Grants, pod: Pod, cont
 
 def _list_devices(node: RunningNode, pod: Pod, containers: Iterable[Container], resource: str) -> list[NodeMask]:
     assigned = node.devices or {}
-    return [mask for each in containers for mask in assigned.get((pod.uid, each.name), {}).get(resource, ())]
+    return [*assigned.get((pod.uid, each.name), {}).get(resource, ()) for each in containers]
 
 
 def _needs_as_many_nodes(node: RunningNode, width: int, resource: str, count: int) -> bool:

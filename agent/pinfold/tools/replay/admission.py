@@ -49,7 +49,7 @@ class _SimulatedNode:
     managers: Managers
     grants: Grants
     down: bool = False  # the last start failed
-    pods: Mapping[str, PodRecord] = field(default_factory=dict)  # running pods, in admission order
+    pods: Mapping[str, PodRecord] = frozendict()  # running pods, in admission order
     fit: NodeCapacity | None = None  # the node's capacity; None skips the node fit check
     amounts: PodAmounts = field(default_factory=PodAmounts)
     reserved: tuple[ResizeReservation, ...] = ()  # for the current operation

@@ -98,7 +98,7 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
     total_height = height + 2 * _MARGIN + (GAP + len(footer) * _LINE if footer else 0)
     cpus = {cpu.id: cpu for cpu in topology.cpus}
     parts = [_render_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
-    parts += [line for block in placed for line in _render_block(block, cpus, owners)]
+    parts += [*_render_block(block, cpus, owners) for block in placed]
     parts += [_render_footer_line(line, height + GAP + (index + 1) * _LINE) for index, line in enumerate(footer)]
     parts.append("</g></svg>")
     return "\n".join(parts) + "\n"

@@ -167,7 +167,7 @@ def render_lines(topology: Topology, terminal_width: int | None = None, devices:
         _render_devices(devices, width),
         _render_notes(topology, width),
     )
-    return [line for lines in sections if lines for line in ("", *lines)][1:]
+    return [*("", *lines) for lines in sections if lines][1:]
 
 
 def _render_summary(topology: Topology, width: int) -> list[str]:
@@ -191,7 +191,7 @@ def _render_summary(topology: Topology, width: int) -> list[str]:
             kinds.append("capacities " + ", ".join(map(str, topology.hybrid.capacities)))
         kinds += [f"up to {khz // 1000} MHz {cpus}" for khz, cpus in topology.hybrid.frequency_groups]
         lines.append("hybrid: " + "; ".join(kinds))
-    return [line for text in lines for line in textwrap.wrap(text, width, subsequent_indent="  ")]
+    return [*textwrap.wrap(text, width, subsequent_indent="  ") for text in lines]
 
 
 def _summarize_caches(topology: Topology) -> str:
@@ -202,7 +202,7 @@ def _summarize_caches(topology: Topology) -> str:
 
 
 def _render_tree(blocks: Sequence[Block], width: int) -> list[str]:
-    rows = [row for block in blocks for row in _build_tree_rows(block, 0, width)]
+    rows = [*_build_tree_rows(block, 0, width) for block in blocks]
     name_width = max(len(row[0]) for row in rows if row[1])
     cpus_width = min(_CPUS_WIDTH, max(len(row[1]) for row in rows))
     return [f"{name:<{name_width}}  {cpus:<{cpus_width}}  {facts}".rstrip() for name, cpus, facts in rows]
@@ -257,7 +257,7 @@ def _render_numa_distances(topology: Topology) -> list[str]:
     if len(topology.numa) < 2 or not rows:
         return []
     ids = [node.id for node in topology.numa]
-    width = max(len(str(cell)) for cell in (*ids, *(cell for _, row in rows for cell in row))) + 2
+    width = max(len(str(cell)) for cell in (*ids, *(*row for _, row in rows))) + 2
     lines = ["distances" + "".join(f"{node:>{width}}" for node in ids)]
     lines += [f"{f'node {node}':>9}" + "".join(f"{cell:>{width}}" for cell in row) for node, row in rows]
     return [unwrapped(line) for line in lines]
@@ -277,7 +277,6 @@ def _render_devices(devices: Sequence[Device], width: int) -> list[str]:
 
 def _render_notes(topology: Topology, width: int) -> list[str]:
     return [
-        line
+        *textwrap.wrap(f"note: {note}", width, subsequent_indent="      ", break_long_words=False)
         for note in topology.notes
-        for line in textwrap.wrap(f"note: {note}", width, subsequent_indent="      ", break_long_words=False)
     ]

@@ -35,7 +35,7 @@ def read_last_level_caches(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUS
     cache are grouped by package, with `level` set to None.
     """
     shown = {cpu: _read_cpu_caches(sysfs, cpu) for cpu in online}
-    levels = sorted({level for caches in shown.values() for level in caches}, reverse=True)
+    levels = sorted({*caches for caches in shown.values()}, reverse=True)
     rest = online
     found: list[Cache] = []
     for level in levels:

@@ -5,7 +5,7 @@ limits are decoded. Source: kubelet allocation/state/checkpoint.go.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from pinfold.checkpoints.formats.kubelet.checksum import MAX_BYTES, CheckpointError, ChecksumResult, Reading
@@ -30,7 +30,7 @@ from pinfold.model.quantity import Quantity
 class PodAllocation:
     """The resources allocated to one pod."""
 
-    containers: Mapping[str, ResourceRequirements] = field(default_factory=dict)  # by name, init containers included
+    containers: Mapping[str, ResourceRequirements] = frozendict()  # by name, init containers included
     pod: ResourceRequirements | None = None  # pod-level resources, or None if the pod has none
 
 

@@ -7,7 +7,7 @@ Unlike the checkpoints that are planned for kubelet 1.38, exported ones do not r
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.checkpoints.formats.kubelet.allocated_pods import (
     PodAllocation,
@@ -149,7 +149,7 @@ def _drop_pod_level_cpus(cpu_allocations: CPUState) -> CPUState:
 
     Pod-level CPUs that no container uses move to the shared pool, so that the checkpoint still lists every CPU.
     """
-    kept = union(cpus for sets in cpu_allocations.entries.values() for cpus in sets.values())
+    kept = union(*sets.values() for sets in cpu_allocations.entries.values())
     return CPUState(
         cpu_allocations.default | (union(cpu_allocations.pod_entries.values()) - kept), cpu_allocations.entries
     )
@@ -223,7 +223,7 @@ def _predict_kubelet_startup_failures(state: State, cpu_checkpoint: CPUState) ->
     """Yield the known reasons why the kubelet would reject the exported CPU checkpoint at startup."""
     if state.policy.cpu_policy != "static":
         return
-    held = union(cpus for sets in cpu_checkpoint.entries.values() for cpus in sets.values())
+    held = union(*sets.values() for sets in cpu_checkpoint.entries.values())
     if not cpu_checkpoint.default and held:
         yield "the shared pool is empty"
     if cpu_checkpoint.default & held:
@@ -255,7 +255,7 @@ class Imported:
     # cpu_policy, memory_policy: from the files; "none" and "None" if the file is absent
     cpu_policy: str = "none"
     memory_policy: str = "None"
-    allocated: Mapping[str, PodAllocation] = field(default_factory=dict)
+    allocated: Mapping[str, PodAllocation] = frozendict()
     notes: tuple[str, ...] = ()  # warnings about the files that do not prevent the import
     missing: tuple[str, ...] = ()  # the absent CPU and memory checkpoints; their allocations are unknown
 

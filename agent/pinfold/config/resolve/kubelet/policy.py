@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from pinfold.config.kubelet.locate import Kubelet
@@ -78,7 +78,7 @@ class KubeletPolicy:
     configured: Mapping[str, tuple[str, str]]
     active: Mapping[str, str]
     edited: Mapping[str, bool]  # whether the configuration file is newer than the state file
-    configz: Mapping[str, str] = field(default_factory=dict)
+    configz: Mapping[str, str] = frozendict()
     is_known: bool = True  # False if the kubelet's settings and state files were all missing
 
     def conflicts(self) -> Iterator[PolicyConflict]:

@@ -272,7 +272,7 @@ class ObjectFiles:
         Raises ObjectFileError if a file is unreadable or has become empty. In that case, no file is marked as read. An
         emptied file is an error because its writer may have just truncated it or run out of disk space.
         """
-        return [document for _, documents in self.decode_each_file(list) for document in documents]
+        return [*documents for _, documents in self.decode_each_file(list)]
 
     def decode_each_file[Result](self, decode: Callable[[Iterable[object]], Result]) -> Sequence[tuple[Path, Result]]:
         """Read all files, call `decode` on the objects of each file, and return the (path, result) pairs.

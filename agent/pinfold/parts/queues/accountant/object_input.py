@@ -45,7 +45,7 @@ def read_object_files(files: ObjectFiles, profile: Profile, *, is_partial: bool)
 
 def find_unused_input(paths: Sequence[Path], objects: QueueObjects, *, is_partial: bool) -> tuple[ObjectWarning, ...]:
     """Return a warning for each file that is not read because of its name or place, and if no Queue is defined."""
-    texts = [text for path in paths for text in describe_unread_entries(path)]
+    texts = [*describe_unread_entries(path) for path in paths]
     if not (objects.queues or objects.problems or is_partial):
         where = ", ".join(map(str, paths)) or "queues.objects"
         texts.append(f"{where}: has no Queue, so no pod is limited; add the queues, or correct queues.objects")

@@ -91,7 +91,7 @@ class ObservedPods:
 
     def concerned(self, groups: Collection[GroupKey], nodes: Collection[str]) -> set[str]:
         """Return the UIDs of the pods that belong to any of these pod groups or nodes."""
-        found = {uid for key in groups for uid in self._of_group.get(key, ())}
+        found = {*self._of_group.get(key, ()) for key in groups}
         return found.union(*(self.of_node(node) for node in nodes))
 
     def charge(
@@ -119,7 +119,7 @@ class ObservedPods:
 
 
 def _list_claim_keys(pod: Pod) -> set[str]:
-    return {key for claim in pod.claims for key in (claim.key, claim.template)}
+    return {*(claim.key, claim.template) for claim in pod.claims}
 
 
 class ReportedNodes:

@@ -4,7 +4,7 @@ Computing the changes is slow, so it is done before they are applied: applying t
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.model.pod import Pod
 from pinfold.parts.queues.formats.dra_gpus import GPUCount, with_slice_gpus
@@ -35,7 +35,7 @@ class KnownObjects:
     tree: QueueTree
     directory: Directory
     refused: tuple[QueueProblem, ...] = ()  # invalid queues, which the tree and directory omit
-    gpu_counts: Mapping[str, GPUCount] = field(default_factory=dict)  # by key
+    gpu_counts: Mapping[str, GPUCount] = frozendict()  # by key
 
     @classmethod
     def none(cls) -> KnownObjects:

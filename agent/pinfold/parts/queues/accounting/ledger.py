@@ -93,7 +93,7 @@ class Reserved:
 
     queues: Mapping[str, Queue]  # the queue tree that the sums are based on, by name
     # by existing queue, including descendants: the total, and the non-preemptible part
-    amounts: Mapping[str, tuple[CPUMemory, CPUMemory]] = field(default_factory=dict)
+    amounts: Mapping[str, tuple[CPUMemory, CPUMemory]] = frozendict()
 
     def changed(self, ended: Iterable[Reservation], begun: Iterable[Reservation]) -> Reserved:
         """Return the reserved amounts by queue after removing and adding reservations.
@@ -132,7 +132,7 @@ class Reserved:
 class Ledger:
     """Reservations by pod UID, at most one for each pod."""
 
-    reservations: Mapping[str, Reservation] = field(default_factory=dict)
+    reservations: Mapping[str, Reservation] = frozendict()
     none_ends_before: float = field(default=0.0, compare=False, repr=False)  # a lower bound on all expiry times
     # cached sums for the most recently used queue tree; None until computed
     sums: Reserved | None = field(default=None, compare=False, repr=False)

@@ -83,13 +83,13 @@ class NodeReport:
     stamp: Stamp  # epoch and generation
     base: Stamp | None = None  # the report that this one is relative to; None for a full report
     # by UID: all pods, or the pods added or changed since `base`
-    pods: Mapping[str, ReportedPod] = field(default_factory=dict)
+    pods: Mapping[str, ReportedPod] = frozendict()
     gone: tuple[str, ...] = ()  # UIDs of the pods that terminated since `base`
     # the node's allocatable resources; empty in an incremental report if unchanged
     allocatable: ResourceList = field(default_factory=dict)
     boot_id: str = ""
     # by UID: the pods that ask their queue to grow from `allocated` to `requested`
-    claims: Mapping[str, ReportedPod] = field(default_factory=dict)
+    claims: Mapping[str, ReportedPod] = frozendict()
     rejected: frozenset[str] = frozenset()  # the UIDs of the pending pods that their queue has rejected before
 
 

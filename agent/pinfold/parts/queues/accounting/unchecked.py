@@ -15,7 +15,7 @@ stalled watch for more than 5 seconds. It detects a stall within 20 seconds.
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from pinfold.model.pod import Pod
@@ -38,11 +38,11 @@ class UnknownInput:
 
     settings: str = ""  # KAI's Config is unknown
     all_usage: str = ""  # the usage of any queue may be too low
-    queues: Mapping[str, str] = field(default_factory=dict)  # queues whose own bounds, or those above them, are unknown
-    usage: Mapping[str, str] = field(default_factory=dict)  # queues whose usage may be too low
-    groups: Mapping[GroupKey, str] = field(default_factory=dict)  # pod groups whose queue or priority is unknown
+    queues: Mapping[str, str] = frozendict()  # queues whose own bounds, or those above them, are unknown
+    usage: Mapping[str, str] = frozendict()  # queues whose usage may be too low
+    groups: Mapping[GroupKey, str] = frozendict()  # pod groups whose queue or priority is unknown
     # queues that are checked as they are written, but that may have lost a bound through a mistake
-    doubtful: Mapping[str, str] = field(default_factory=dict)
+    doubtful: Mapping[str, str] = frozendict()
 
     def affecting(self, pod: Pod, answer: ResizeAnswer) -> str:
         """Return why this result of a resize check cannot be relied on; "" if it can. A rejection always stands."""

@@ -64,8 +64,8 @@ class Capture:
     options: QueueOptions
     # the time of the last sync with the API server; None unless the cached objects are stale
     outdated_since: float | None = None
-    labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # by node
-    unpaid: Mapping[str, QueueAmounts] = field(default_factory=dict)  # by node, the resources of pods without a queue
+    labels: Mapping[str, Mapping[str, str]] = frozendict()  # by node
+    unpaid: Mapping[str, QueueAmounts] = frozendict()  # by node, the resources of pods without a queue
     objects: QueueObjects = field(default_factory=QueueObjects)  # the last objects read, for shards and settings
     fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
     is_alone: bool = (
@@ -305,11 +305,11 @@ class CapturedJobs:
     counted: Mapping[str, tuple[str, PodCharge]]  # node and charge by pod UID
     groups: Mapping[str, str]  # the job by pod UID
     pod_groups: Mapping[tuple[str, str], PodGroup]
-    priority_classes: Mapping[str, PriorityClass] = field(default_factory=dict)
-    pods: Mapping[str, Pod] = field(default_factory=dict)  # the API server's pods, by UID
+    priority_classes: Mapping[str, PriorityClass] = frozendict()
+    pods: Mapping[str, Pod] = frozendict()  # the API server's pods, by UID
     charging: ChargeOptions = field(default_factory=lambda: ChargeOptions({}))
     profile: Profile = Profile.V0_18
-    topologies: Mapping[str, Topology] = field(default_factory=dict)
+    topologies: Mapping[str, Topology] = frozendict()
 
 
 def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJobs:

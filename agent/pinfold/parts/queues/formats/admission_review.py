@@ -11,7 +11,7 @@ Source: k8s.io/api/admission/v1/types.go; recorded requests of kube-apiserver 1.
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.pod import Pod
@@ -71,7 +71,7 @@ class AdmissionAnswer:
     code: int = 403
     reason: str = "Forbidden"
     warnings: Sequence[str] = ()  # shown by kubectl
-    audit: Mapping[str, str] = field(default_factory=dict)  # annotations of the API server's audit log
+    audit: Mapping[str, str] = frozendict()  # annotations of the API server's audit log
     retry_seconds: int = 0  # sent as Retry-After, which makes client-go retry automatically
 
 

@@ -5,7 +5,7 @@ accountant needs to know which queues it could affect (`pinfold.parts.queues.acc
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.model.pod import Pod
 from pinfold.model.queue import POD_GROUP_ANNOTATION, PriorityClass
@@ -54,7 +54,7 @@ class InvalidObject:
     # A Queue's parent, a PodGroup's queue, or a pod's PodGroup. It is "" if there is none, and None if it cannot be read.
     owner: str | None = None
     # labels, scheduler, is_placed: for a pod. It is placed if it is bound to a node and has not finished.
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = frozendict()
     scheduler: str = ""
     is_placed: bool = True
 

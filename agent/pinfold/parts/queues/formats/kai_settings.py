@@ -10,7 +10,7 @@ The settings include the minimum runtimes `defaultPreemptMinRuntime` and `defaul
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from difflib import get_close_matches
 
 from pinfold.model.text.safe_text import visible
@@ -42,7 +42,7 @@ class Shard:
 
     name: str
     partition: str = ""  # the node pool label value of its nodes, queues and pod groups; "" selects unlabelled ones
-    settings: Mapping[str, object] = field(default_factory=dict)  # explicit settings, by KAI's names
+    settings: Mapping[str, object] = frozendict()  # explicit settings, by KAI's names
     remarks: tuple[tuple[str, str], ...] = ()  # (key, warning) for each unknown key or invalid value
 
 

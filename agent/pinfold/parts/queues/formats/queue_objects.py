@@ -7,7 +7,7 @@ An omitted number is 0, which is a hard limit. Status amounts are ordinary Kuber
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from difflib import get_close_matches
 from unicodedata import normalize
@@ -102,17 +102,17 @@ class QueueObjects:
     problems: tuple[AgentError, ...] = ()  # one error per invalid object
     unknown_keys: tuple[ObjectWarning, ...] = ()  # ignored keys and values in the `spec` of otherwise valid objects
     others: tuple[str, ...] = ()  # notes about ignored objects, such as other schedulers' queues
-    settings: Mapping[str, object] = field(default_factory=dict)  # from KAI's Config, by KAI's names
+    settings: Mapping[str, object] = frozendict()  # from KAI's Config, by KAI's names
     shards: tuple[Shard, ...] = ()  # KAI's SchedulingShards
     topologies: tuple[Topology, ...] = ()
     gaps: tuple[str, ...] = ()  # missing input that makes results incomplete
-    usage: Mapping[str, ResourceQuantities] = field(default_factory=dict)  # from QueueUsage, by queue name
+    usage: Mapping[str, ResourceQuantities] = frozendict()  # from QueueUsage, by queue name
     workloads: tuple[Workload, ...] = ()  # manifests; their pods are in `pods` too
-    kind_defaults: Mapping[str, str] = field(default_factory=dict)  # `data.types` of ConfigMaps, by "namespace/name"
+    kind_defaults: Mapping[str, str] = frozendict()  # `data.types` of ConfigMaps, by "namespace/name"
     invalid: tuple[InvalidObject, ...] = ()  # those of `problems` that a resize check may depend on
     warnings: tuple[ObjectWarning, ...] = ()  # other likely mistakes; unlike `unknown_keys`, they change no exit status
     # the files that define each Queue and PodGroup, by kind and name
-    files: Mapping[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
+    files: Mapping[tuple[str, str], tuple[str, ...]] = frozendict()
     gpu_counts: tuple[GPUCount, ...] = ()  # of ResourceSlices and claims
 
 
@@ -258,7 +258,7 @@ class _ObjectCollector:
             queues=self._filter_by_kind(Queue),
             pod_groups=self._filter_by_kind(PodGroup),
             priority_classes=self._filter_by_kind(PriorityClass),
-            pods=(*listed, *(pod for each in workloads for pod in each.pods)),
+            pods=(*listed, *(*each.pods for each in workloads)),
             nodes=self._filter_by_kind(ClusterNode),
             problems=tuple(self.problems),
             unknown_keys=tuple(self._unknown_keys),
@@ -289,25 +289,25 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
         for key, names in part.files.items():
             files[key] = (*files.get(key, ()), *names)
     return QueueObjects(
-        tuple(each for part in parts for each in part.queues),
-        tuple(each for part in parts for each in part.pod_groups),
-        tuple(each for part in parts for each in part.priority_classes),
-        tuple(each for part in parts for each in part.pods),
-        tuple(each for part in parts for each in part.nodes),
-        tuple(each for part in parts for each in part.problems),
-        tuple(each for part in parts for each in part.unknown_keys),
-        tuple(each for part in parts for each in part.others),
+        tuple(*part.queues for part in parts),
+        tuple(*part.pod_groups for part in parts),
+        tuple(*part.priority_classes for part in parts),
+        tuple(*part.pods for part in parts),
+        tuple(*part.nodes for part in parts),
+        tuple(*part.problems for part in parts),
+        tuple(*part.unknown_keys for part in parts),
+        tuple(*part.others for part in parts),
         {key: value for part in parts for key, value in part.settings.items()},
-        tuple(each for part in parts for each in part.shards),
-        tuple(each for part in parts for each in part.topologies),
-        tuple(each for part in parts for each in part.gaps),
+        tuple(*part.shards for part in parts),
+        tuple(*part.topologies for part in parts),
+        tuple(*part.gaps for part in parts),
         {name: each for part in parts for name, each in part.usage.items()},
-        tuple(each for part in parts for each in part.workloads),
+        tuple(*part.workloads for part in parts),
         {name: each for part in parts for name, each in part.kind_defaults.items()},
-        tuple(each for part in parts for each in part.invalid),
-        tuple(each for part in parts for each in part.warnings),
+        tuple(*part.invalid for part in parts),
+        tuple(*part.warnings for part in parts),
         files,
-        gpu_counts=tuple(count for part in parts for count in part.gpu_counts),
+        gpu_counts=tuple(*part.gpu_counts for part in parts),
     )
 
 

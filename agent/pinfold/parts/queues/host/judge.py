@@ -74,7 +74,7 @@ class ReclaimJudge:
 
     def arrange(self, victims: Choice) -> Choice:
         """Return the victims in the order to which `count_by_priority` refers."""
-        return tuple(victim for branch, own in self.split(victims).items() for victim in branch.arrange(own)[0])
+        return tuple(*branch.arrange(own)[0] for branch, own in self.split(victims).items())
 
     def decide(self, victims: Choice) -> ReclaimDecision:
         """Apply all rules to the victims, in this order."""

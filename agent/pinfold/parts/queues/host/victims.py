@@ -227,7 +227,7 @@ class _Moves:
     def __init__(self, judge: ReclaimJudge, room: RoomNeeded, place: Place, pool: Mapping[str, Candidate]) -> None:
         holdings = [deficit.holdings for deficit in place.deficits]
         groups = {holders for held in holdings for holders in held.lots if len(holders) > 1 and holders <= pool.keys()}
-        memberships = Counter(uid for holders in groups for uid in holders)
+        memberships = Counter(*holders for holders in groups)
         numbers: dict[Hashable, int] = {}  # they are quicker to compare
 
         def describe(uid: str) -> Hashable:

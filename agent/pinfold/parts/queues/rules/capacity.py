@@ -184,7 +184,7 @@ class BoundViolation:
 
 def violations(shares: QueueShares, profile: Profile) -> Iterator[BoundViolation]:
     """Yield every limit and quota that these queues exceed. Queues without `spec.resources` are skipped."""
-    return (each for share in shares.values() for each in violations_of(share, profile))
+    return (*violations_of(share, profile) for share in shares.values())
 
 
 def violations_of(share: QueueShare, profile: Profile) -> Iterator[BoundViolation]:

@@ -10,7 +10,7 @@ been created. A pod whose queue does not exist is not charged.
 """
 
 from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import ceil
 from operator import add, sub
@@ -109,7 +109,7 @@ class ChargeOptions:
     device_memory_mib: Mapping[str, int]  # memory of one GPU, by node name
     queue_label: str = QUEUE_LABEL  # KAI's configurable queue label
     scheduler_name: str = SCHEDULER_NAME
-    resize_rules: Mapping[str, ResizeRule] = field(default_factory=dict)  # by node name
+    resize_rules: Mapping[str, ResizeRule] = frozendict()  # by node name
 
     def find_resize_rule(self, pod: Pod) -> ResizeRule:
         """Return the rule of the pod's node. For an unknown node, that is the rule that charges more."""

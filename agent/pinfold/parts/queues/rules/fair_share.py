@@ -61,7 +61,7 @@ class FairShares:
         Each level of the hierarchy, starting at the root, has a quota step, an over-quota step and a rounding step.
         """
         path = reversed(tree.path(name))
-        return tuple(step for queue in path for phases in self.phases(tree, queue.name) for step in phases)
+        return tuple(*phases for queue in path for phases in self.phases(tree, queue.name))
 
     def phases(self, tree: QueueTree, name: str) -> tuple[tuple[QueueStep, QueueStep, QueueStep], ...]:
         """Return the three parts of a queue's fair share of each resource: quota, over-quota share and rounding remainder."""

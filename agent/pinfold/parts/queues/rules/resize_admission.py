@@ -178,9 +178,7 @@ def _compute_headroom(
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
     bounds = [
-        each
-        for queue in path
-        for each in _list_limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
+        *_list_limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible) for queue in path
     ]
     free = min(each.bound - each.allocated - each.reserved for each in bounds if each.resource is failed.resource)
     return max(0, int(free))

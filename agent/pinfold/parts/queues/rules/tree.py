@@ -200,4 +200,4 @@ def _walk_breadth_first(children: Mapping[str, Iterable[str]]) -> Iterator[str]:
     level = list(children.get("", ()))
     while level:
         yield from level
-        level = [child for name in level for child in children.get(name, ())]
+        level = [*children.get(name, ()) for name in level]

@@ -1,7 +1,7 @@
 """Resolution of a pod's pod group, queue and preemptibility, as in KAI-Scheduler."""
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -23,10 +23,10 @@ class Directory:
     pod_groups: the pod groups by (namespace, name).
     """
 
-    queues: Mapping[str, Queue] = field(default_factory=dict)
-    pod_groups: Mapping[tuple[str, str], PodGroup] = field(default_factory=dict)
-    priority_classes: Mapping[str, PriorityClass] = field(default_factory=dict)
-    topologies: Mapping[str, Topology] = field(default_factory=dict)  # empty if the input has none
+    queues: Mapping[str, Queue] = frozendict()
+    pod_groups: Mapping[tuple[str, str], PodGroup] = frozendict()
+    priority_classes: Mapping[str, PriorityClass] = frozendict()
+    topologies: Mapping[str, Topology] = frozendict()  # empty if the input has none
 
     def levels(self, topology: str, level: str) -> tuple[str, ...]:
         """Return the node label keys of a topology's levels, from the widest level down to `level` (a label key or its alias).

@@ -147,7 +147,7 @@ class _PodGroupAssignment:
             number if each.generated else (each.kind, each.namespace, each.name): each
             for number, each in enumerate(self._objects.workloads)
         }
-        planned = [pod for workload in workloads.values() for pod in self._group_workload_pods(workload)]
+        planned = [*self._group_workload_pods(workload) for workload in workloads.values()]
         for pod in self._listed:
             yield self._group_ownerless_pod(_with_default_scheduler(pod))
         yield from planned

@@ -88,7 +88,7 @@ class SimulatedEvent:
     take_backs: tuple[TakeBack, ...] = ()  # the ways in which the victims could immediately reverse this reclaim
     pods: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()  # one per pod; "" if the nodes are not known
-    moves: Mapping[str, str] = field(default_factory=dict)  # the new node of each victim pod that moved
+    moves: Mapping[str, str] = frozendict()  # the new node of each victim pod that moved
 
 
 @dataclass(slots=True)
@@ -108,7 +108,7 @@ class JobAnswer:
     job: Job
     event: SimulatedEvent | None  # None if the job does not start
     reason: str = ""  # why the job does not start, or not immediately
-    refused: Mapping[EventKind, str] = field(default_factory=dict)  # why each action did not start the job
+    refused: Mapping[EventKind, str] = frozendict()  # why each action did not start the job
     proposal: ReclaimProposal | None = None  # None if reclaim was not attempted
     victims: tuple[VictimPiece, ...] = ()
     ignored: tuple[IgnoredConstraint, ...] = ()  # constraints that were not checked

@@ -38,14 +38,14 @@ def domains(
     wanted = summed(pod.amounts for pod in pods)
     levels: list[list[_Domain]] = [[list(room.free if among is None else among)]]
     for label in max(required, preferred, key=len):
-        levels.append([inner for outer in levels[-1] for inner in _split_into_subdomains(room, outer, label, wanted)])
+        levels.append([*_split_into_subdomains(room, outer, label, wanted) for outer in levels[-1]])
     ranks = {  # a gang that needs several preferred domains begins with the emptiest
         node: -(_RANKS * place // len(levels[-1])) if preferred else (among or {}).get(node, 0)
         for place, domain in enumerate(levels[-1], 1)
         for node in domain
     }
     if required and beside:
-        near = {node for domain in levels[len(required)] if not set(domain).isdisjoint(beside) for node in domain}
+        near = {*domain for domain in levels[len(required)] if not set(domain).isdisjoint(beside)}
         ranks = {node: rank for node, rank in ranks.items() if node in near}
     for level in reversed(levels[len(required) :]):
         for domain in level:

@@ -118,7 +118,7 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
     lacking = [
         found for part, runs, waits in parts if not is_met(part, runs) and (found := next_to_start(part, runs, waits))
     ]
-    return [pod for found in lacking[: gang.least] for pod in found] if len(lacking) >= missing else ()
+    return [*found for found in lacking[: gang.least]] if len(lacking) >= missing else ()
 
 
 def next_to_go(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
@@ -160,7 +160,7 @@ def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
         ((part, _pods_of_subgroup(part, held)) for part in gang.parts),
         key=lambda each: (not is_met(*each), each[0].name),
     )
-    return [pod for part, pods in parts[: gang.core] for pod in core_of(part, pods)]
+    return [*core_of(part, pods) for part, pods in parts[: gang.core]]
 
 
 def place(

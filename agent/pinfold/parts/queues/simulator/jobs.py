@@ -186,7 +186,7 @@ def _build_job(
     gated = [each.pod for each in members if each.pod is not None and _has_scheduling_gate(each)]
     largest = options.largest_device_mib if any(_requests_gpu_memory(each) for each in members) else None
     pods = tuple(_build_job_pod(each, largest) for each in members if not _has_scheduling_gate(each))
-    gates = ", ".join(dict.fromkeys(gate for pod in gated for gate in pod.scheduling_gates))
+    gates = ", ".join(dict.fromkeys(*pod.scheduling_gates for pod in gated))
     idle = f"the job's pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
     least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())

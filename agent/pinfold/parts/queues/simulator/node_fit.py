@@ -4,7 +4,7 @@ Source: KAI-Scheduler pkg/scheduler/k8s_internal/predicates, api/node_info.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
 
 from pinfold.model.pod import CPU, MEMORY, NodeRequirement, Pod, Taint, Toleration
@@ -33,11 +33,11 @@ class NodeNeeds:
 class NodeFacts:
     """A node's scheduling properties, other than CPU, memory and GPUs."""
 
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = frozendict()
     taints: tuple[Taint, ...] = ()
     not_ready: str = ""  # why the node is unschedulable, if it is
     gpu_memory: bool = True  # the node publishes its GPU memory size
-    extras: Mapping[str, float] = field(default_factory=dict)  # other allocatable resources
+    extras: Mapping[str, float] = frozendict()  # other allocatable resources
     dra_gpus: bool = False  # its ResourceSlices have GPUs
 
     @classmethod

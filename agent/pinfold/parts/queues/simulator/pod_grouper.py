@@ -16,7 +16,7 @@ a group is decided in `pinfold.parts.queues.simulator.completion`.
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.model.pod import Pod
 from pinfold.model.queue import Preemptibility
@@ -48,7 +48,7 @@ class PodGrouper:
     queues: Collection[str]
     priority_classes: Collection[str]  # the names of the existing classes
     global_default: str = ""  # the class that the API server assigns to new pods that name none
-    defaults: Mapping[str, WorkloadKindDefaults] = field(default_factory=dict)  # by "Kind.group" or "Kind"
+    defaults: Mapping[str, WorkloadKindDefaults] = frozendict()  # by "Kind.group" or "Kind"
     profile: Profile = Profile.V0_18
 
     def build_pod_group(

@@ -64,7 +64,7 @@ def queue_order(
                     for a, b in pairwise(ordered)
                 ]
             )
-    return [each for level in reversed(found) for each in level]
+    return [*level for level in reversed(found)]
 
 
 def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantities, options: QueueOptions) -> str:

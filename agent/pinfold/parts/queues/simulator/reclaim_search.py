@@ -6,7 +6,7 @@ ancestors. Victims that turn out to be unnecessary are then restored. The schedu
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from math import inf
 
 from pinfold.parts.queues.rules.capacity import CapacityAnswer, job_over_capacity
@@ -55,7 +55,7 @@ class ReclaimProposal:
     decision: ReclaimDecision  # the decision on exactly these victims
     nodes: tuple[str, ...] | None = None  # the node of each pod; None if the job does not fit
     capacity: CapacityAnswer | None = None  # the limit and quota check after evicting the victims
-    refusals: Mapping[str, QueueStep] = field(default_factory=dict)  # why no more can be reclaimed from a queue
+    refusals: Mapping[str, QueueStep] = frozendict()  # why no more can be reclaimed from a queue
 
     @property
     def possible(self) -> bool:

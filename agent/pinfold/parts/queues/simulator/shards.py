@@ -56,7 +56,7 @@ class Part:
     shard: Shard | None = None
     others: tuple[str, ...] = ()  # names of the other shards
     # the Config's settings overlaid with the shard's, by KAI's names
-    settings: Mapping[str, object] = field(default_factory=dict)
+    settings: Mapping[str, object] = frozendict()
     whole: QueueObjects = field(default_factory=QueueObjects, repr=False, compare=False)  # the objects of all shards
     label: str = NODE_POOL_LABEL  # the partition label
 

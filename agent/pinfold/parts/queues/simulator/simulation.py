@@ -1,7 +1,7 @@
 """The simulation of scheduling cycles on a snapshot, until nothing changes or a state repeats."""
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from pinfold.parts.queues.rules.fair_share import divide_cluster
 from pinfold.parts.queues.rules.options import QueueOptions
@@ -25,7 +25,7 @@ class SimulationOutcome:
     shares: QueueShares
     looped: bool  # a state repeated, so the simulation would never finish
     rounds: int
-    reasons: Mapping[str, str] = field(default_factory=dict)  # why each job is still pending
+    reasons: Mapping[str, str] = frozendict()  # why each job is still pending
     shortened: bool = False  # a search for victims was less thorough than KAI's
     ignored: tuple[IgnoredConstraint, ...] = ()  # constraints that were not checked
 
@@ -72,7 +72,7 @@ def simulate(
         if job.waiting and job.queue
         for rejected in [cycle.attempts.get(job.name, Attempts()).refused]
     }
-    ignored = find_ignored_constraints(jobs, free, options, {name for event in events for name in event.victims})
+    ignored = find_ignored_constraints(jobs, free, options, {*event.victims for event in events})
     return SimulationOutcome(
         tuple(events), found, charged(tree, found, total, options), looped, number, reasons, cycle.shortened, ignored
     )

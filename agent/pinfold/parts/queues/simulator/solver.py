@@ -170,7 +170,7 @@ def _iter_multi_node_victim_sets(
         nodes = sorted((node for node in on_node if count_free_gpus(node) >= smallest), key=count_free_gpus)
         fewest = sum(found < lacking for found in accumulate(map(count_free_gpus, nodes), initial=0.0))
         for count in _exponential_range(fewest, len(nodes)):
-            yield [joined[place] for place in sorted({place for node in nodes[:count] for place in on_node[node]})]
+            yield [joined[place] for place in sorted({*on_node[node] for node in nodes[:count]})]
 
 
 def _exponential_range(first: int, last: int) -> Iterator[int]:

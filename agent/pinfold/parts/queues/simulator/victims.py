@@ -209,7 +209,7 @@ class VictimSearch:
             eviction_order.done(None, first.allocated())
             for victim in (
                 first,
-                *(each for node in candidate_nodes(first) for each in self._evictable_jobs_by_node.get(node, ())),
+                *(*self._evictable_jobs_by_node.get(node, ()) for node in candidate_nodes(first)),
             ):
                 rest = None if victim.job.name in seen else victim
                 seen.add(victim.job.name)
@@ -233,7 +233,7 @@ class VictimSearch:
     @cached_property
     def _capacity_if_all_evicted(self) -> Room:
         """The nodes' free capacity if all preemptible pods were evicted, which is an upper bound for any set of victims."""
-        return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
+        return self._session.room.without(*work.held for work in self._evictable_jobs)
 
 
 class _ReclaimPrecheck:
@@ -283,7 +283,7 @@ def _group_into_eviction_units(victims: Iterable[VictimPiece], evicted: Iterable
     for pieces in of_job.values():
         job, core = pieces[0].job, list[JobPod]()
         left = Counter({leaf.name: leaf.least for leaf in job.gang.leaves()})
-        for pod in (pod for piece in pieces for pod in piece.pods):
+        for pod in (*piece.pods for piece in pieces):
             part = pod.part if job.gang.parts else ""
             left[part] -= 1
             if pod.name in names and left[part] >= 0 and not job.semi_preemptible:

@@ -272,7 +272,7 @@ class Forecast:
             ended += own
             if len(paths) > _MAX_ORDERS:
                 return []
-        return _distinct([after for rebuilt, rest in paths for after in self._release(rebuilt, rest)])
+        return _distinct([*self._release(rebuilt, rest) for rebuilt, rest in paths])
 
     def _release(self, rebuilt: RebuiltState, uids: Sequence[str]) -> list[RebuiltState]:
         """Return the states after these pods have ended. Their order matters only if a pod waits for room."""
@@ -292,13 +292,13 @@ class Forecast:
     @cached_property
     def _eventual(self) -> list[RebuiltState]:
         """The states after the terminating pods have ended."""
-        return _distinct([after for each in self._current for after in self._release(each, self._ending)])
+        return _distinct([*self._release(each, self._ending) for each in self._current])
 
     @cached_property
     def _possible(self) -> list[RebuiltState]:
         """The states in which a new pod may arrive. A waiting pod can leave less room after one release than after all."""
         waiting = (each for each in self._current if each.has_waiting_pods and len(self._ending) > 1)
-        between = (after for each in waiting for uid in self._ending for after in self._release(each, [uid]))
+        between = (*self._release(each, [uid]) for each in waiting for uid in self._ending)
         return _distinct([*self._current, *between, *self._eventual])
 
     def check(self, shape: Shape, preemptors: Sequence[Shape] = ()) -> Verdict:
@@ -322,9 +322,7 @@ class Forecast:
             return Verdict(AWAITS_REPORT)
         if preemptors:
             expected = min(_add_fitting(each, preemptors)[1] for each in self._eventual)
-            beside = (
-                after for now in self._current for each in now.bind(pod) for after in self._release(each, self._ending)
-            )
+            beside = (*self._release(each, self._ending) for now in self._current for each in now.bind(pod))
             if any(_add_fitting(each, preemptors)[1] < expected for each in beside):
                 return Verdict(PREEMPTING)
         return Verdict("", self._measure_waste(results[0]))

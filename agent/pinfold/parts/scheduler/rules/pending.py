@@ -137,7 +137,7 @@ def _list_claims(pod_name: str, spec: Field) -> Iterator[str]:
 
 def find_daemon_node(spec: Field) -> str:
     """Return the node for which a DaemonSet has created a pod that is not bound yet; "" for other pods. Raises FieldError."""
-    fields = (each for term in _list_required_terms(spec) for each in term.get("matchFields").elements())
+    fields = (*term.get("matchFields").elements() for term in _list_required_terms(spec))
     names = {
         name.text() for each in fields if each.get("operator").value == "In" for name in each.get("values").elements()
     }

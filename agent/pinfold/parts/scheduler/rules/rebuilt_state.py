@@ -130,7 +130,7 @@ class RebuiltState:
         """Return the state after these pods have ended together. Waiting resizes and unplaced pods get their room first."""
         if not uids:
             return self
-        freed = [held for uid in uids for held in self.devices.get(uid, {}).values()]
+        freed = [*self.devices.get(uid, {}).values() for uid in uids]
         free = {
             resource: combine_devices((masks, *(held.get(resource, ()) for held in freed)))
             for resource, masks in self.inventory.free.items()

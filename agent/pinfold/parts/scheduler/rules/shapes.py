@@ -83,7 +83,7 @@ def decode_shape(document: JSONObject, *, or_devices: bool = False) -> Shape | N
 
 
 def _may_have_devices(spec: Field) -> bool:
-    containers = (each for kind in ("initContainers", "containers") for each in spec.get(kind).elements())
+    containers = (*spec.get(kind).elements() for kind in ("initContainers", "containers"))
     return any("/" in name for each in containers for name, _ in each.get("resources").get("limits").entries())
 
 

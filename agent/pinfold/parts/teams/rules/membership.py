@@ -17,7 +17,7 @@ has ended, and running pods are checked again at least once per heartbeat.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from pinfold.model.occupancy import PendingPod
@@ -58,7 +58,7 @@ class RemoteAnswers:
 
     label: str
     # by UID, in queue order: the question (`question_of`) and its answer
-    answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = field(default_factory=dict)
+    answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = frozendict()
     priority_classes: PriorityClasses | None = None
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:

@@ -27,7 +27,7 @@ class QueueInputs:
     gate: QueueGate | None = None  # None if no accountant limits the manifest pods
     reclaim: HostQueues | None = None  # the queues, if `queues.reclaim` is set
     evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
-    stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)  # by the UID of an admitted pin
+    stop_effects: Mapping[str, StopEffect] = frozendict()  # by the UID of an admitted pin
 
     def list_stopping(self, state: State) -> list[Eviction]:
         """Return the evictions whose victims still have their allocations."""
@@ -42,7 +42,7 @@ class Trial:
     node: NodeCapacity
     seen: Observation
     queues: QueueInputs
-    rejected: Mapping[str, RejectedPod] = field(default_factory=dict)  # by the last reconciliation, in queue order
+    rejected: Mapping[str, RejectedPod] = frozendict()  # by the last reconciliation, in queue order
     amounts: PodAmounts = field(default_factory=PodAmounts)
 
     @classmethod

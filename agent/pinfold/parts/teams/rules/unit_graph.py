@@ -174,7 +174,7 @@ def plan_stop(graph: UnitGraph, workload: Workload, pins: Mapping[str, str], own
 
     blocked = _find_closure([*roots, *triggers], graph.get_needers)
     reached = {name for name in graph.find_dependents([*roots, *stopped]) if graph[name].is_running} | stopped
-    untriggered = {name for trigger in stopped for name in graph[trigger].triggers}
+    untriggered = {*graph[trigger].triggers for trigger in stopped}
     obstacle = _find_obstacle(graph, requests, stopped.difference(roots), reached, own_units)
 
     def find_pins(names: Iterable[str]) -> Names:
@@ -307,10 +307,10 @@ def plan_start(graph: UnitGraph, evictions: Sequence[Eviction], held: Mapping[st
 
     held: the service of each other victim that may not run yet, by the victim's UID.
     """
-    saved_units = [saved for eviction in evictions for saved in eviction.saved_units]
+    saved_units = [*eviction.saved_units for eviction in evictions]
     failed = [client for eviction in evictions for client in eviction.clients if graph[client.name].has_failed]
     saved_units += failed
-    idle = {name for eviction in evictions for name in eviction.idle_units}
+    idle = {*eviction.idle_units for eviction in evictions}
     names = list(dict.fromkeys(saved.name for saved in saved_units))
     required = graph.read_requirements(names)
     retired = {saved.name for saved in saved_units if saved.was_enabled and not graph[saved.name].is_enabled}
@@ -334,7 +334,7 @@ def plan_start(graph: UnitGraph, evictions: Sequence[Eviction], held: Mapping[st
     starts = [name for name in names if name not in excluded]
     # A running unit needs no start, which would pull in all that it wants.
     requests = [name for name in starts if not graph[name].is_running]
-    wanted = {name for unit in requests for name in graph[unit].wants}
+    wanted = {*graph[unit].wants for unit in requests}
     unwanted = {name for name in wanted.difference(starts) if name in excluded or name in idle}
     suppressed = [name for name in sorted(unwanted) if _can_suppress(graph, name, starts)]
     return StartPlan(tuple(requests), tuple(suppressed), tuple(cancelled), tuple(deferred.items()))

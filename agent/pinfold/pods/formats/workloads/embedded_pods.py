@@ -11,7 +11,7 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from pinfold.model.text.spelling import is_similar
@@ -107,7 +107,7 @@ class EmbeddedPod:
     level: Level  # where it is described
     pod: Mapping[str, Any]  # in the form of a pod template
     # the fields that are not at their usual place below `level`: their path in the pod -> their path in the object
-    origins: Mapping[str, str] = field(default_factory=dict)
+    origins: Mapping[str, str] = frozendict()
     notes: tuple[str, ...] = ()  # what was assumed
     replicas: tuple[int, str] | None = None  # the count with its source, unless it follows from the levels above
 

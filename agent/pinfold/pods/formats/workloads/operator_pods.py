@@ -74,7 +74,7 @@ def _search_object(root: Level, earlier: Workloads) -> list[Found]:
     if (root.group, root.kind) == (KSERVE, "InferenceService"):
         found = list(_build_kserve_pods(root))
     else:
-        found = [each for child in root.list_children() for each in _search(child, earlier)]
+        found = [*_search(child, earlier) for child in root.list_children()]
     if not any(map(_is_workload, found)) and root.kind.endswith(_WORKLOAD_SUFFIXES) and "spec" in root.value:
         hint = "pass the object that defines its pods"
         return [UnknownPods(root.get("spec").path, "has no pod template", hint, has_amounts(root.value))]
@@ -117,7 +117,7 @@ def _is_role(level: Level) -> bool:
 
 def _search_children(level: Level, earlier: Workloads) -> list[Found]:
     children = (child for child in level.list_children() if not child.name.lower().endswith(("containers", "sidecars")))
-    return [each for child in children for each in _search(child, earlier)]
+    return [*_search(child, earlier) for child in children]
 
 
 def _build_referenced_pod(spec: Level, earlier: Workloads) -> Found:

@@ -180,7 +180,7 @@ def find_unevaluated_constraints(spec: Field) -> Iterator[str]:
     """Yield the scheduling constraints that cannot be evaluated from Node objects alone."""
     required, affinity = "requiredDuringSchedulingIgnoredDuringExecution", spec.get("affinity")
     containers = [*spec.get("initContainers").elements(), *spec.get("containers").elements()]
-    ports = [port for each in containers for port in each.get("ports").elements()]
+    ports = [*each.get("ports").elements() for each in containers]
     terms = affinity.get("nodeAffinity").get(required).get("nodeSelectorTerms").elements()
     spread = spec.get("topologySpreadConstraints").elements()
     used = {
@@ -477,7 +477,7 @@ def has_pod_spec(value: object) -> bool:
     for _ in range(_MAX_DEPTH):
         if any(isinstance(each, Mapping) and isinstance(each.get("containers"), list) for each in level):
             return True
-        level = [part for each in level for part in _get_child_values(each)]
+        level = [*_get_child_values(each) for each in level]
     return False
 
 

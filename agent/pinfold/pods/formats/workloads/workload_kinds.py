@@ -67,7 +67,7 @@ class Replicas:
 def count_pods(found: EmbeddedPod) -> Replicas:
     """Return the number of pods that run at the same time. Raises FieldError if a count is invalid."""
     levels = found.level.list_ancestors()
-    idle = next((reason for level in levels for reason in _list_switches(level)), "")
+    idle = next((*_list_switches(level) for level in levels), "")
     if found.level.kind.endswith("DaemonSet"):
         return Replicas(None, idle=idle)
     factors: list[Count] = []

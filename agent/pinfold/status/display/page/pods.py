@@ -80,7 +80,7 @@ def _is_pinned(pod: PodEntry) -> bool:
 
 def _list_memory_blocks(pod: PodEntry) -> Sequence[BlockEntry]:
     """Return a pod's pinned memory. The blocks of its containers are part of a pod-level block, if there is one."""
-    return pod["memory"] or [block for container in pod["containers"] for block in container["memory"]]
+    return pod["memory"] or [*container["memory"] for container in pod["containers"]]
 
 
 def _render_table(columns: Sequence[str], rows: Sequence[str]) -> str:
@@ -110,7 +110,7 @@ def _render_name_cell(pod: PodEntry, color: str = "") -> str:
 def _render_pinned_row(pod: PodEntry, color: str, cpus_by_numa_node: Mapping[int, CPUSet]) -> str:
     cpus, blocks = get_exclusive_cpus(pod), _list_memory_blocks(pod)
     nodes = [node for node, own in cpus_by_numa_node.items() if own & cpus]
-    nodes += [node for block in blocks for node in block["numa"]]
+    nodes += [*block["numa"] for block in blocks]
     exclusive_first = sorted(pod["containers"], key=lambda each: each["isolation"] != "container")
     containers = [(each, _describe_container(each, pod)) for each in exclusive_first]
     spans = (

@@ -8,7 +8,7 @@ their CPUs in `data-cpus`, which the script uses for highlighting.
 import base64
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from pinfold.model.cpuset import CPUSet
@@ -68,7 +68,7 @@ class PageContent:
     topology: Topology | None  # None omits the topology diagram
     owners: Mapping[int, CPUOwner]
     colours: Mapping[str, str]  # pod UID -> CSS class of its CPUs
-    records: Mapping[str, PodRecord] = field(default_factory=dict)  # by UID; the status lacks the sizes of a resize
+    records: Mapping[str, PodRecord] = frozendict()  # by UID; the status lacks the sizes of a resize
 
 
 # The search box is outside the replaced content. It stays hidden until the script runs, because it needs JavaScript.

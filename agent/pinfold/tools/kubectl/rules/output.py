@@ -1,7 +1,7 @@
 """The results of `kubectl pinfold` as Kubernetes-style objects, and as table rows."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from pinfold.model.pod import CPU, MEMORY, is_hugepages
@@ -27,7 +27,7 @@ class OutputItem:
     name: str  # KIND/NAME for `-o name`; "" omits the result from that format
     value: Mapping[str, Any]
     cells: Mapping[str, str]  # by column name, in column order
-    brief: Mapping[str, str] = field(default_factory=dict)  # shorter cells for a narrow terminal, by column name
+    brief: Mapping[str, str] = frozendict()  # shorter cells for a narrow terminal, by column name
 
     def build_row(self, heads: Iterable[str]) -> list[Cell]:
         """Return the cells of these columns."""

@@ -30,6 +30,7 @@ from pinfold.client.podresources import POD_RESOURCES_SOCKET, PodResourcesConnec
 from pinfold.client.streams import follow_stream
 from pinfold.proto import node_v1_pb2 as v1
 from pinfold.proto.node_v1_pb2_grpc import NodeStub
+lazy from pinfold.model.quantity import MAX_TEXT, Quantity, QuantityError
 
 NODE_SOCKET = "/run/pinfold/node.sock"
 
@@ -133,8 +134,6 @@ def parse_quantity(text: str) -> Decimal:
 
     Raises ValueError if the text is not a quantity.
     """
-    from pinfold.model.quantity import MAX_TEXT, Quantity, QuantityError
-
     try:
         number = Quantity.parse(text).number
     except QuantityError as error:

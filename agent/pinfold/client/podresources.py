@@ -5,14 +5,13 @@ its own copy of the kubelet's api.proto.
 """
 
 import os
-from typing import TYPE_CHECKING
 
 import grpc
 
 from pinfold.client.channel import TIMEOUT_SECONDS, ChannelOwner, open_channel
-
-if TYPE_CHECKING:
-    from pinfold.proto.podresources_v1_pb2 import AllocatableResourcesResponse, PodResources
+lazy from pinfold.proto import podresources_v1_pb2
+lazy from pinfold.proto.podresources_v1_pb2 import AllocatableResourcesResponse, PodResources
+lazy from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 
 POD_RESOURCES_SOCKET = "/run/pinfold/pod-resources/kubelet.sock"
 
@@ -24,9 +23,6 @@ class PodResourcesConnection(ChannelOwner):
     """
 
     def __init__(self, channel: grpc.Channel) -> None:
-        from pinfold.proto import podresources_v1_pb2
-        from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
-
         super().__init__(channel)
         self._messages = podresources_v1_pb2
         self.stub = PodResourcesListerStub(channel)

@@ -7,9 +7,10 @@ import signal
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from pinfold.commands.common.environment import SOCKET_VARIABLE, find_ignored_variables
 from pinfold.commands.common.group import CommandGroup
@@ -17,9 +18,8 @@ from pinfold.errors import AgentError
 from pinfold.support.display.terminal_text import labelled
 from pinfold.support.output import format_hint, print_line, print_lines
 from pinfold.support.progress import show_progress
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
+lazy from pinfold.support.log import ERROR_PREFIX, STDERR, is_journal_stream
+lazy from pinfold.support.version import version_text
 
 # Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help and
 # completion import no command.
@@ -101,8 +101,6 @@ class LazyGroup(CommandGroup):
         return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         names = [CompletionItem(name, help=text) for name, (_, text) in COMMANDS.items() if name.startswith(incomplete)]
         return [*names, *click.Command.shell_complete(self, ctx, incomplete)]
 
@@ -115,8 +113,6 @@ class LazyGroup(CommandGroup):
 
 def _print_version(ctx: click.Context, param: click.Parameter, requested: bool) -> None:
     if requested and not ctx.resilient_parsing:
-        from pinfold.support.version import version_text
-
         print_line(version_text())
         ctx.exit()
 
@@ -206,8 +202,6 @@ def _print_usage_error(error: click.ClickException) -> None:
 
 
 def _print_error(error: AgentError) -> None:
-    from pinfold.support.log import ERROR_PREFIX, STDERR, is_journal_stream
-
     prefix = ERROR_PREFIX if is_journal_stream(STDERR) else ""
     first, *others = error.lines
     if (socket := os.environ.get(SOCKET_VARIABLE)) and first.startswith(f"{Path(socket)}: "):

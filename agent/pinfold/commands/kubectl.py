@@ -14,6 +14,7 @@ from pinfold.commands.common.group import CommandGroup
 from pinfold.commands.common.options import add_filename_option
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.tools.kubectl.output_formats import FORMATS
+lazy from pinfold.commands.cluster import Session, run_fit, run_nodes, run_pods, run_wait
 
 # The flags of `kubectl options` that are forwarded to kubectl: name -> (short name, help). Flags without help are
 # hidden.
@@ -172,8 +173,6 @@ def nodes(flags: _GlobalFlags, /, **options: Any) -> None:
       kubectl pinfold nodes
       kubectl pinfold nodes -l pool=dpdk -o wide
     """
-    from pinfold.commands.cluster import Session, run_nodes
-
     run_nodes(Session(**vars(flags)), **options)
 
 
@@ -227,8 +226,6 @@ def pods(flags: _GlobalFlags, /, **options: Any) -> None:
       kubectl pinfold pods
       kubectl pinfold pods -A --status Unplaced --status NotApplied
     """
-    from pinfold.commands.cluster import Session, run_pods
-
     run_pods(Session(**vars(flags)), **options)
 
 
@@ -263,8 +260,6 @@ def fit(flags: _GlobalFlags, /, **options: Any) -> int:
       kubectl pinfold fit -f deployment.yaml
       kubectl get deployment web -o yaml | kubectl pinfold fit -f - -o name
     """
-    from pinfold.commands.cluster import Session, run_fit
-
     return run_fit(Session(**vars(flags)), **options)
 
 
@@ -307,8 +302,6 @@ def wait(flags: _GlobalFlags, /, **options: Any) -> None:
       kubectl pinfold wait db
       kubectl pinfold wait -l app=web --for memory --timeout 2m
     """
-    from pinfold.commands.cluster import Session, run_wait
-
     run_wait(Session(**vars(flags)), **options)
 
 

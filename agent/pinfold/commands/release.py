@@ -18,6 +18,16 @@ from pinfold.model.state import EMPTY_STATE
 from pinfold.model.text.plurals import format_count
 from pinfold.support.file_types import is_dir
 from pinfold.support.output import print_result
+lazy from pinfold.checkpoints.direct_access import read_state
+lazy from pinfold.checkpoints.mode import Mode, ModeFile
+lazy from pinfold.checkpoints.store import StateStore
+lazy from pinfold.commands.pin.evictions import list_saved_units
+lazy from pinfold.config.load import load
+lazy from pinfold.daemon.release_cleanup import withdraw_pod_annotations
+lazy from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+lazy from pinfold.parts.teams.evictions_file import EvictionsFileError
+lazy from pinfold.parts.teams.offline_return import EvictedServices
+lazy from pinfold.tools.installation.unpin import unpin_node
 
 _RUNTIME_SECONDS = 120.0  # the agent may update many containers through the runtime, or wait for it in vain
 
@@ -33,8 +43,6 @@ def run_release(mode: str, output: str, socket: Path, config: Path | None, flags
 
 
 def _release_with_agent(socket: Path, *, apply: bool) -> Mapping[str, Any]:
-    from pinfold.commands.pin.evictions import list_saved_units
-
     agent, units = ControlClient(socket), []
     with suppress(AgentVersionError):  # that agent starts the evicted units too, but the result does not list them
         units = [name for name, is_wanted in list_saved_units(agent.fetch_status()).items() if is_wanted]
@@ -48,10 +56,6 @@ def _release_with_agent(socket: Path, *, apply: bool) -> Mapping[str, Any]:
 
 
 def _start_evicted_units(result: Mapping[str, Any], directory: Path, *, apply: bool) -> Mapping[str, Any]:
-    from pinfold.enforcement.cgroups.systemd.client import SystemdBus
-    from pinfold.parts.teams.evictions_file import EvictionsFileError
-    from pinfold.parts.teams.offline_return import EvictedServices
-
     services = EvictedServices(directory, SystemdBus(), {})
     try:
         plan = services.give_back() if apply else services.plan()
@@ -67,13 +71,6 @@ def _start_evicted_units(result: Mapping[str, Any], directory: Path, *, apply: b
 def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
     """Unpin the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
     # import lazily, because these modules are needed only if no agent is running
-    from pinfold.checkpoints.direct_access import read_state
-    from pinfold.checkpoints.mode import Mode, ModeFile
-    from pinfold.checkpoints.store import StateStore
-    from pinfold.config.load import load
-    from pinfold.daemon.release_cleanup import withdraw_pod_annotations
-    from pinfold.tools.installation.unpin import unpin_node
-
     values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory)
     state = EMPTY_STATE

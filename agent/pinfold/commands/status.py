@@ -49,6 +49,8 @@ from pinfold.support.display.table import (
     toned,
 )
 from pinfold.support.output import print_line, print_result, terminal_width
+lazy from pinfold.checkpoints.formats.evictions import describe_pending_starts
+lazy from pinfold.policies.differences import SHORTAGE_REASONS
 
 WATCH_SECONDS = 1.0
 _INTERFERENCE_COLUMNS = ("INTERFERENCE", "LOST", "OTHERS", "STEAL")
@@ -355,7 +357,7 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
         if reservation := pod["reservation"]:
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
-            from pinfold.policies.differences import SHORTAGE_REASONS  # slow, and rarely needed
+            # slow, and rarely needed
 
             purpose = "what it has lost" if pod["degradedReason"] in SHORTAGE_REASONS else "its resize"
             yield f"{name} " + toned("has room set aside", Tone.WARNING) + f" for {purpose}: {amounts}"
@@ -370,7 +372,6 @@ def _format_pod_notes(status: Status, *, all_reasons: bool) -> Iterator[str]:
             yield f"  hint: {replace_cores_with_cpus(rejected['hint'])}"
     listed = _list_pod_names(status)
     evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
-    from pinfold.checkpoints.formats.evictions import describe_pending_starts
 
     for index, each in enumerate(evictions):
         if index < len(evictions) - _MAX_EVICTIONS and not each["units"]:

@@ -13,6 +13,7 @@ from pinfold.topology.display.svg import render_svg
 from pinfold.topology.display.text import render_lines
 from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
+lazy from pinfold.config.single_keys import read_keys
 
 
 def run_topology(sysroot: Path | None, output: str, sample: bool = False) -> None:
@@ -33,7 +34,6 @@ def _find_machine() -> Path:
     """Return the root directory of the machine that the other commands show."""
     if (config := find_config(None)) is None:
         return Path("/")
-    from pinfold.config.single_keys import read_keys
 
     root = Path(str(read_keys(config, ["node.root"]).get("node.root", "/")))
     if root != Path("/"):

@@ -7,13 +7,11 @@ import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import psutil
 
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
-
-if TYPE_CHECKING:
-    import psutil
 
 _KTHREADD = 2  # the parent of all kernel threads
 _STARTED = 22 - 3  # field of /proc/PID/stat, counted from the one after the name
@@ -55,8 +53,6 @@ class Process:
 
 def read_cpu_affinity(pid: int) -> CPUSet:
     """Return the current CPU affinity of a process. Raises TaskError."""
-    import psutil
-
     try:
         return CPUSet.of(psutil.Process(pid).cpu_affinity())
     except psutil.Error as error:
@@ -70,8 +66,6 @@ def find_host_processes_on_cpus(exclusive: CPUSet, container_pids: Collection[in
 
     container_pids: the PIDs of the containers' processes.
     """
-    import psutil
-
     for process in psutil.process_iter(["name", "ppid"]):
         if process.pid in container_pids or _KTHREADD in (process.pid, process.info["ppid"]):
             continue

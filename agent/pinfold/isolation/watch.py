@@ -6,6 +6,7 @@ import select
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+lazy import ctypes
 
 _MODIFY, _CLOSE_WRITE, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE, _IGNORED = 0x2, 0x8, 0x40, 0x80, 0x100, 0x200, 0x8000
 NEW_CHILDREN = _CREATE | _MOVED_TO  # the events to watch in a cgroup
@@ -27,7 +28,7 @@ class ChangeWatch:
         self._wakeup = os.fdopen(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b", buffering=0)
         self._poll = select.poll()
         self._poll.register(self._wakeup, select.POLLIN)
-        import ctypes  # only an agent that isolates the host needs it
+        # only an agent that isolates the host needs it
 
         self._libc, self._get_errno = ctypes.CDLL(None, use_errno=True), ctypes.get_errno
         self._inotify: int = self._libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)

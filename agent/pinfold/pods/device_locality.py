@@ -9,16 +9,13 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pinfold.model.resource_claims import ResourceSlice
 from pinfold.policies.pods.cpu_preferences import valid_preferences
 from pinfold.topology.hardware import Device
 from pinfold.topology.sysfs.files import Sysfs, SysfsError
 from pinfold.topology.sysfs.numa import NODE_DIR
-
-if TYPE_CHECKING:
-    from pinfold.pods.desired import DesiredPod
+lazy from pinfold.pods.desired import DesiredPod
 
 NET, BLOCK, PCI = "sys/class/net", "sys/class/block", "sys/bus/pci/devices"
 _DIRECTORIES = {"network": NET, "gpu": PCI, "nvme": BLOCK}

@@ -1,16 +1,13 @@
 """The hooks through which an optional feature takes part in a reconciliation, like the kubelet's admission handlers."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
 from pinfold.pods.desired import DesiredPod
 from pinfold.policies.allocation.result import AdmissionResult
 from pinfold.reconcile.observation import RejectedPod
-
-if TYPE_CHECKING:
-    from pinfold.policies.resize.decide import ResizeResult
+lazy from pinfold.policies.resize.decide import ResizeResult
 
 
 class AdmissionHandler[Run]:  # always `Reconciliation` in steps/reconciliation.py, whose module imports this one

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from pinfold.model.devices import NodeDevices
 from pinfold.model.pod import Pod
@@ -20,9 +19,9 @@ from pinfold.reconcile.granted_preferences import has_new_preferences
 from pinfold.reconcile.observation import Observation, ReconciliationScope
 from pinfold.reconcile.queue_gate import Victim
 from pinfold.reconcile.wanted_pods import goes_on
-
-if TYPE_CHECKING:
-    from pinfold.reconcile.steps.reconciliation import Handlers
+lazy from pinfold.policies.resize.decide import decide_resize
+lazy from pinfold.reconcile.decide import decide
+lazy from pinfold.reconcile.steps.reconciliation import Handlers
 
 _NEED_EXCLUSIVE_RESIZE = ("guaranteed_pod_cpu_manager_static_policy", "guaranteed_pod_memory_manager_static_policy")
 
@@ -98,7 +97,6 @@ def preview_resize(
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
-        from pinfold.policies.resize.decide import decide_resize
 
         verdict = decide_resize(kubelet, node.capacity, Grants(), state.pods, record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
@@ -109,7 +107,6 @@ def preview_resize(
     ]
     scope = ReconciliationScope(managers, state, wanted, wanted, [uid])
     seen = replace(Observation.of(node, devices), wanted=wanted, scope=scope)
-    from pinfold.reconcile.decide import decide
 
     plan = decide(managers, node.capacity, state, seen, {}, retry=True, handlers=handlers)
     after = plan.state

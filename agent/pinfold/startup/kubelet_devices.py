@@ -17,6 +17,7 @@ from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.parts.device_plugin.directory import PluginDirectory
 from pinfold.support.process.own_pod import hint_for_deployment
 from pinfold.topology.machine import Machine
+lazy from pinfold.podresources.upstream import UpstreamError, read_allocatable, request_allocatable
 
 NOT_READ = "podResources.upstream is null, so the kubelet's devices are not read"
 _COST = "up to half of the pods that the static CPU policy aligns with their devices are not aligned"
@@ -48,8 +49,6 @@ def kubelet_topology(kubelet: Kubelet) -> tuple[str, str]:
 
 def read_allocatable_devices(config: Config, kubelet: Kubelet) -> DeviceNodes:
     """Request the node's devices from the kubelet. Raises UpstreamError."""
-    from pinfold.podresources.upstream import read_allocatable
-
     return read_allocatable(upstream_socket(config, kubelet), _get_timeout_seconds(config))
 
 
@@ -139,8 +138,6 @@ def needs_device_plugin(allocatable: DeviceNodes) -> bool:
 
 def check_plugin_registration(config: Config, kubelet: Kubelet) -> Iterator[DeviceAlignmentError]:
     """Check that the kubelet has healthy CPU tokens, and that it gets them from the plugin's own process."""
-    from pinfold.podresources.upstream import UpstreamError, request_allocatable
-
     try:
         listed = request_allocatable(upstream_socket(config, kubelet), _get_timeout_seconds(config))
     except UpstreamError as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from pinfold.config.resolve.sources import node_name, resolve_accountant_connection, resolve_apiserver_connection
 from pinfold.config.schema import Config, KubernetesReportsSection
@@ -24,13 +24,15 @@ from pinfold.status.series import Counters
 from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.servers.health import HealthChecks
-
-if TYPE_CHECKING:
-    from pinfold.daemon.publish.event_writer import EventWriter
-    from pinfold.occupancy.delivery.kubernetes import ReportWriter
-    from pinfold.parts.queues.accountant.server import QueueServer
-    from pinfold.pods.sources.source import PodSourceRunner
-
+lazy from pinfold.daemon.publish.event_writer import EventWriter
+lazy from pinfold.occupancy.annotations.publish import StatusBuilder
+lazy from pinfold.occupancy.delivery.accountant_client import AccountantClient
+lazy from pinfold.occupancy.delivery.kubernetes import ReportWriter
+lazy from pinfold.occupancy.delivery.options import WriterOptions
+lazy from pinfold.occupancy.delivery.spool import ReportSpool
+lazy from pinfold.parts.queues.accountant.server import EmbeddedAccountantSink, QueueServer
+lazy from pinfold.pods.sources.source import PodSourceRunner
+lazy from pinfold.support.kube.client import HTTPClient
 
 _log = logging.getLogger("pinfold")
 
@@ -45,19 +47,13 @@ def build_reporter(
     """Build the reporter and its targets, which include the in-process queue accountant if one is running."""
     targets: list[ReportSink] = []
     if accountant is not None:
-        from pinfold.parts.queues.accountant.server import EmbeddedAccountantSink
-
         targets.append(EmbeddedAccountantSink(accountant))
     if (spool := config.reports.spool) is not None:
-        from pinfold.occupancy.delivery.spool import ReportSpool
-
         dropped = partial(counters.add, "pinfold_reports_dropped_total", target=SpoolSink.name)
         targets.append(SpoolSink(ReportSpool(Path(spool.directory), spool.keep, on_dropped=dropped)))
     targets += remote_sinks
     status_builder = None
     if config.reports.kubernetes is not None and config.reports.kubernetes.status:
-        from pinfold.occupancy.annotations.publish import StatusBuilder
-
         namespace, _ = own_pod_name() or ("", "")
         status_builder = StatusBuilder(in_pod="KUBERNETES_SERVICE_HOST" in os.environ, namespace=namespace)
     node = build_node_identity(config)
@@ -82,9 +78,6 @@ def build_remote_sinks(
         writer = _build_report_writer(config, kubernetes, status, health_checks)
         found.append(RemoteSink(status, writer, writer.workers))
     if (accountant := config.reports.accountant) is not None:
-        from pinfold.occupancy.delivery.accountant_client import AccountantClient
-        from pinfold.support.kube.client import HTTPClient
-
         status = DeliveryStatus("accountant", counters, on_change=on_problems_changed)
         client = AccountantClient(
             HTTPClient(resolve_accountant_connection(accountant)),
@@ -111,8 +104,6 @@ def start_event_writer(config: Config, stack: ExitStack) -> EventWriter | None:
     section = config.reports.kubernetes
     if section is None or not section.events:
         return None
-    from pinfold.daemon.publish.event_writer import EventWriter
-    from pinfold.support.kube.client import HTTPClient
 
     logged: list[str] = [""]
 
@@ -134,9 +125,6 @@ def _build_report_writer(
     config: Config, section: KubernetesReportsSection, status: DeliveryStatus, health_checks: HealthChecks
 ) -> ReportWriter:
     """Build the Kubernetes report writer. Raises ConfigError if no API server is configured."""
-    from pinfold.occupancy.delivery.kubernetes import ReportWriter
-    from pinfold.occupancy.delivery.options import WriterOptions
-
     options = WriterOptions(
         topology=section.nodeResourceTopology,
         placement=section.placementAnnotations,

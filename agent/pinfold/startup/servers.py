@@ -8,7 +8,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from prometheus_client import CollectorRegistry, ProcessCollector
 
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.resolve.servers import (
@@ -38,13 +39,13 @@ from pinfold.support.servers.supervisor import ServerSupervisor
 from pinfold.topology.hardware import Topology
 from pinfold.topology.machine import Machine
 from pinfold.topology.sysfs.reader import read_topology
-
-if TYPE_CHECKING:
-    from pinfold.daemon.gate.plugin import StartGate
-    from pinfold.podresources.upstream import UpstreamPoller
-    from pinfold.status.metrics import NodeMetricsInput
-    from pinfold.status.node_service import NodeService
-    from pinfold.support.servers.routes import Route
+lazy from pinfold.daemon.gate.plugin import StartGate
+lazy from pinfold.podresources.upstream import UpstreamAccess, UpstreamPoller
+lazy from pinfold.status.metrics import NodeCollector, NodeMetricsInput, metrics_route
+lazy from pinfold.status.node_service import NodeService
+lazy from pinfold.status.page_routes import StatusPage
+lazy from pinfold.support.servers.http import HTTPServer
+lazy from pinfold.support.servers.routes import Route, health_routes
 
 
 class AgentServers:
@@ -132,7 +133,6 @@ class AgentServers:
         config = self._config
         if not config.nodeService.socket:
             return None
-        from pinfold.status.node_service import NodeService
 
         return NodeService(
             self._loop, node_service_socket_access(config), self.views, node_name(config), build_node_identity(config)
@@ -140,9 +140,6 @@ class AgentServers:
 
     def _start_http_server(self, daemon: Daemon, metrics_routes: Mapping[str, Route], stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""
-        from pinfold.support.servers.http import HTTPServer
-        from pinfold.support.servers.routes import health_routes
-
         config, health_checks = self._config, self._health_checks
         page = _lazy_routes(("/", "/live", "/explain"), partial(self._build_status_page_routes, daemon))
         routes = {**health_routes(health_checks), **metrics_routes, **page}
@@ -163,9 +160,6 @@ class AgentServers:
 
     def _start_metrics_server(self, metrics_routes: Mapping[str, Route], stack: ExitStack) -> None:
         """Serve probes and metrics on the `metrics_routes` port, without authentication."""
-        from pinfold.support.servers.http import HTTPServer
-        from pinfold.support.servers.routes import health_routes
-
         section = self._config.metrics
         routes = {**health_routes(self._health_checks, reasons=False), **metrics_routes}
         http = HTTPServer(self._loop, section.address, section.port, routes, public=True)
@@ -175,10 +169,6 @@ class AgentServers:
     def _build_metrics_routes(
         self, daemon: Daemon, service: NodeService | None, *, pod_names: bool
     ) -> Mapping[str, Route]:
-        from prometheus_client import CollectorRegistry, ProcessCollector
-
-        from pinfold.status.metrics import NodeCollector, metrics_route
-
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
         observed, names = partial(self._collect_metrics_input, daemon, service), self._config.http.kubeletMetrics
@@ -190,16 +180,12 @@ class AgentServers:
         return {"/metrics": metrics_route(registry)}
 
     def _build_status_page_routes(self, daemon: Daemon) -> Mapping[str, Route]:
-        from pinfold.status.page_routes import StatusPage
-
         machine = _cached_topology_reader(self._config, self._snapshot)
         queue_page = queue_page_url(self._config)
         return StatusPage(self.views, node_name(self._config), machine, daemon.interference, queue_page).routes()
 
     def _collect_metrics_input(self, daemon: Daemon, service: NodeService | None) -> NodeMetricsInput:
         """Return the current node data from which the Prometheus gauges are computed."""
-        from pinfold.status.metrics import NodeMetricsInput
-
         return replace(
             NodeMetricsInput.of(self.views.read()[1]),
             ready=self._health_checks.is_ready(),
@@ -235,7 +221,6 @@ def _build_upstream_client(
     section = config.upstream
     if section is None:
         return None
-    from pinfold.podresources.upstream import UpstreamAccess, UpstreamPoller
 
     def locate() -> Path:
         return upstream_socket(config, get_kubelet())

@@ -12,7 +12,7 @@ increments and decrements its gauges, which can drift (k/k#141261); pinfold comp
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -38,9 +38,7 @@ from pinfold.status.series import Counters, Histogram, LabelValues, MetricDefini
 from pinfold.support.servers.health import SourceHealth
 from pinfold.support.servers.routes import Request, Response, Route
 from pinfold.topology.machine import Machine
-
-if TYPE_CHECKING:
-    from pinfold.status.node_view import NodeView
+lazy from pinfold.status.node_view import NodeView
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

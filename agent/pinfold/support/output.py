@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, BinaryIO
 
 import click
+lazy import yaml
 
 from pinfold.support.display.terminal_text import MIN_WIDTH, labelled, unwrapped, wrap_line
 from pinfold.support.progress import hide_progress, stop_progress
@@ -102,6 +103,5 @@ def serialize_json_or_yaml(output_format: str, value: object) -> str:
     """Serialize a value as JSON or YAML."""
     if output_format == "json":
         return json.dumps(value, indent=2)
-    import yaml
 
     return str(yaml.safe_dump(json.loads(json.dumps(value)), sort_keys=False)).rstrip()

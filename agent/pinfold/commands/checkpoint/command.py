@@ -32,6 +32,11 @@ from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
 from pinfold.errors import BadInputError
 from pinfold.support.file_types import exists, is_file
 from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
+lazy from pinfold.checkpoints.repair.apply import plan_repair, with_all_steps
+lazy from pinfold.checkpoints.repair.output import encode_steps, render_steps
+lazy from pinfold.config.load import load
+lazy from pinfold.daemon.decide.rules import build_local_rules
+lazy from pinfold.daemon.pins.confined_units import avoid_local_units
 
 type Steps = Sequence[Mapping[str, Any]]
 # Overriding these keys only selects which agent to contact. Overriding any other key changes the configuration.
@@ -105,7 +110,6 @@ def run_repair(
         )
     if steps is None:
         steps = _repair_offline(config, flags, root, apply_=apply_)
-    from pinfold.checkpoints.repair.output import render_steps
 
     if output == "json":
         print_document(json.dumps({"applied": apply_, "steps": steps}, indent=2))
@@ -125,8 +129,6 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
     Return None if no running agent uses this state directory.
     """
-    from pinfold.config.load import load
-
     values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory).resolve()
     client = ControlClient(Path(values.control.socket))
@@ -141,13 +143,9 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
 
 def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | None, *, apply_: bool) -> Steps:
-    from pinfold.config.load import load
-
     values = load(find_config(config), parse_config_overrides(flags)).config
-    from pinfold.daemon.decide.rules import build_local_rules
 
     rules = build_local_rules(values, root)
-    from pinfold.daemon.pins.confined_units import avoid_local_units
 
     managers = avoid_local_units(rules.managers, values) if root is None else rules.managers
     directory = Path(values.state.directory)
@@ -157,8 +155,6 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
             f"{directory}: no state to repair",
             hint="the agent creates the state on its first start; to use another directory, add --set state.directory=DIRECTORY",
         )
-    from pinfold.checkpoints.repair.apply import plan_repair, with_all_steps
-    from pinfold.checkpoints.repair.output import encode_steps
 
     if not apply_:
         state = read_state(directory / NAME)

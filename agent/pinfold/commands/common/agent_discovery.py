@@ -15,6 +15,9 @@ from pinfold.errors import AgentError
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.file_types import exists
 from pinfold.support.output import print_line
+lazy from pinfold.config.load import DEFAULT_PATH, load
+lazy from pinfold.config.single_keys import read_keys
+lazy from pinfold.config.yaml_file import ConfigError
 
 PODRESOURCES_SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
 CONTROL_NAME = "control.sock"  # relative to the directory of `pinfold run --directory`
@@ -41,10 +44,6 @@ def read_control_socket(config: Path | None, overrides: Mapping[str, Any]) -> Pa
     An agent keeps running while its files are invalid, so such files are accepted if they leave no doubt about the socket.
     Raises ConfigError otherwise.
     """
-    from pinfold.config.load import DEFAULT_PATH, load
-    from pinfold.config.single_keys import read_keys
-    from pinfold.config.yaml_file import ConfigError
-
     try:
         return Path(load(config, overrides).config.control.socket)
     except ConfigError:
@@ -74,7 +73,6 @@ def find_node_socket() -> Path:
     beside_control = (Path(chosen) if chosen else find_control_socket()).parent / NODE_NAME
     if _socket_may_exist(beside_control):
         return beside_control
-    from pinfold.config.load import load
 
     with contextlib.suppress(AgentError, OSError):
         config = load(find_config(None)).config
@@ -92,7 +90,6 @@ def find_accountant() -> str | None:
     control = Path(chosen) if chosen else find_control_socket()
     if not _socket_may_exist(control):
         return None
-    from pinfold.config.load import load
 
     with contextlib.suppress(AgentError, OSError):
         beside_control = _get_config_path(control.parent)
@@ -157,8 +154,6 @@ def _read_configured_socket_path() -> Path:
 
     Loading the configuration is slow, so callers try other locations first.
     """
-    from pinfold.config.load import DEFAULT_PATH, load
-
     with contextlib.suppress(AgentError, OSError):
         if DEFAULT_PATH.exists():
             return Path(load().config.control.socket)

@@ -2,6 +2,9 @@
 
 import re
 from collections.abc import Iterator, Mapping
+lazy from difflib import SequenceMatcher
+
+lazy from pinfold.config.schema import Config
 
 SOCKET_VARIABLE = "PINFOLD_SOCKET"
 _PREFIX = "PINFOLD"
@@ -20,8 +23,6 @@ def find_ignored_variables(environment: Mapping[str, str]) -> Iterator[str]:
 
 
 def _suggest(letters: str) -> str:
-    from difflib import SequenceMatcher
-
     if SequenceMatcher(None, letters, SOCKET_VARIABLE.replace("_", "")).ratio() >= 0.88:
         return f"did you mean {SOCKET_VARIABLE}?"
     if not letters.startswith(_PREFIX):
@@ -31,7 +32,7 @@ def _suggest(letters: str) -> str:
         return f"did you mean {SOCKET_VARIABLE}?"
     if rest.startswith("CONF"):
         return "use the option --config"
-    from pinfold.config.schema import Config  # slow to import
+    # slow to import
 
     for key, field in Config.model_fields.items():
         names = getattr(type(field.default), "model_fields", ("",))

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from typing import ClassVar
+lazy from difflib import get_close_matches
 
 import click
 
@@ -21,8 +22,6 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         names = self.list_commands(ctx)
         if args and args[0] not in names and not args[0].startswith("-") and not ctx.resilient_parsing:
-            from difflib import get_close_matches
-
             typed = args[0].lower()
             similar = [name for name in names if typed and name.startswith(typed)] or get_close_matches(typed, names, 1)
             if typed in self.synonyms:

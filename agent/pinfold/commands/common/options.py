@@ -7,9 +7,11 @@ from typing import Any
 
 import click
 from click.core import ParameterSource
+lazy import yaml
 
 from pinfold.commands.common.agent_discovery import find_control_socket, name_trial_agent, read_control_socket
 from pinfold.commands.common.environment import SOCKET_VARIABLE
+lazy from pinfold.config.load import resolve_dotted_key
 
 
 class DetectedOption(click.Option):
@@ -93,10 +95,8 @@ def parse_config_overrides(flags: tuple[str, ...]) -> dict[str, Any]:
     """
     if not flags:
         return {}
-    import yaml
 
     # imported here because loading the configuration schema dominates a command's startup time
-    from pinfold.config.load import resolve_dotted_key
 
     values: dict[str, Any] = {}
     for flag in flags:

@@ -13,6 +13,11 @@ from pinfold.pods.formats.pod_names import KINDS, full_names, similar_pod
 from pinfold.support.display.table import Tone, toned
 from pinfold.support.file_sizes import FileTooLargeError, check_file_size
 from pinfold.support.output import open_standard_input, print_line
+lazy from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+lazy from pinfold.pins.services import normalize_service_name, resolve_service_alias
+lazy from pinfold.pods.formats.manifests import decode_manifests
+lazy from pinfold.pods.formats.workloads.pod_templates import NoPodError
+lazy from pinfold.policies.pods.host_workloads import pod_name
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -50,9 +55,7 @@ def list_pin_names(name: str, namespace: str | None) -> Iterator[str]:
     """Yield the "NAMESPACE/NAME" of each pod that `pinfold pin NAME` can have made. systemd is asked only for the last one."""
     if namespace not in (None, "default"):
         return
-    from pinfold.enforcement.cgroups.systemd.client import SystemdBus  # slow, and rarely needed
-    from pinfold.pins.services import normalize_service_name, resolve_service_alias
-    from pinfold.policies.pods.host_workloads import pod_name
+    # slow, and rarely needed
 
     yield f"default/{pod_name(name)}"
     with suppress(AgentError):  # no service can have this name, or systemd does not answer
@@ -114,9 +117,6 @@ def read_manifest_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
 def read_pod_names(paths: Iterable[Path]) -> Iterator[str]:
     """Yield NAMESPACE/NAME for each pod in these manifests. Raises BadInputError."""
     for name, data in read_manifest_files(paths):
-        from pinfold.pods.formats.manifests import decode_manifests
-        from pinfold.pods.formats.workloads.pod_templates import NoPodError
-
         found = decode_manifests(data, name, max_bytes=MAX_FILE_BYTES)
         if found.problems:
             raise found.problems[0]

@@ -40,6 +40,7 @@ from pinfold.support.output import print_document, print_line, print_lines, prin
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
 from pinfold.topology.sysfs.reader import read_topology
+lazy from pinfold.tools.doctor.config_findings import Impact, Target, check_config, describe_sources
 
 
 def run_show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
@@ -66,7 +67,6 @@ def run_show_config(config: Path | None, flags: tuple[str, ...], changed: bool, 
 def run_check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
     if sample and root is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
-    from pinfold.tools.doctor.config_findings import Impact, Target, check_config, describe_sources
 
     target = Target.THIS_NODE
     if sample:

@@ -7,6 +7,10 @@ import click
 
 from pinfold.commands.common.group import CommandGroup
 from pinfold.commands.common.options import add_config_options, add_sysroot_option
+lazy from pinfold.commands.checkpoint.command import run_repair, run_show, run_verify
+lazy from pinfold.commands.checkpoint.exporting import run_export
+lazy from pinfold.commands.checkpoint.importing import run_import
+lazy from pinfold.commands.checkpoint.migrate import run_migrate
 
 _OUTPUT = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 _MANAGER = click.option(
@@ -40,8 +44,6 @@ def show(**options: Any) -> int:
       pinfold checkpoint show /var/lib/kubelet
       pinfold checkpoint show -o json /var/lib/kubelet/cpu_manager_state
     """
-    from pinfold.commands.checkpoint.command import run_show
-
     return run_show(**options)
 
 
@@ -60,8 +62,6 @@ def verify(**options: Any) -> int:
       pinfold checkpoint verify /var/lib/kubelet
       pinfold checkpoint verify cpu_manager_state.bak --manager cpu
     """
-    from pinfold.commands.checkpoint.command import run_verify
-
     return run_verify(**options)
 
 
@@ -88,8 +88,6 @@ def repair_command(**options: Any) -> int:
       pinfold checkpoint repair --plan --set reservedSystemCPUs=0-3
       pinfold checkpoint repair --apply
     """
-    from pinfold.commands.checkpoint.command import run_repair
-
     return run_repair(**options)
 
 
@@ -142,8 +140,6 @@ def import_command(**options: Any) -> int:
       pinfold checkpoint import --apply
       pinfold checkpoint import ./saved --pods pods.json
     """
-    from pinfold.commands.checkpoint.importing import run_import
-
     return run_import(**options)
 
 
@@ -198,8 +194,6 @@ def export_command(**options: Any) -> int:
       pinfold checkpoint export --kubelet-version 1.36 --apply
       pinfold checkpoint export --kubelet-version 1.37 --to /tmp/files
     """
-    from pinfold.commands.checkpoint.exporting import run_export
-
     return run_export(**options)
 
 
@@ -221,8 +215,6 @@ def migrate_command(**options: Any) -> int:
     Example:
       pinfold checkpoint migrate --ready-file /tmp/ready
     """
-    from pinfold.commands.checkpoint.migrate import run_migrate
-
     return run_migrate(**options)
 
 

@@ -6,6 +6,7 @@ import click
 
 from pinfold.commands.common.group import CommandGroup
 from pinfold.commands.common.options import add_config_options, require_finite
+lazy from pinfold.commands.cleanup import run_clean_node, run_wait
 
 
 @click.group(cls=CommandGroup)
@@ -39,8 +40,6 @@ def clean_node(**options: Any) -> int:
     Example:
       pinfold cleanup node
     """
-    from pinfold.commands.cleanup import run_clean_node
-
     return run_clean_node(**options)
 
 
@@ -69,6 +68,4 @@ def wait(**options: Any) -> int:
     Example:
       pinfold cleanup wait --namespace kube-system
     """
-    from pinfold.commands.cleanup import run_wait
-
     return run_wait(**options)

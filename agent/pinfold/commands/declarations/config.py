@@ -12,6 +12,8 @@ from pinfold.commands.common.options import (
     add_sysroot_option,
 )
 from pinfold.support.output import add_output_option
+lazy from pinfold.commands.config.command import run_check, run_show_config, run_show_kubelet
+lazy from pinfold.commands.config.reload import run_reload
 
 
 @click.group(cls=CommandGroup)
@@ -36,8 +38,6 @@ def show_config(**options: Any) -> int:
       pinfold config show --config ./config.yaml
       pinfold config show --changed
     """
-    from pinfold.commands.config.command import run_show_config
-
     return run_show_config(**options)
 
 
@@ -62,8 +62,6 @@ def check(**options: Any) -> int:
     Example:
       pinfold config check --config ./config.yaml
     """
-    from pinfold.commands.config.command import run_check
-
     return run_check(**options)
 
 
@@ -78,8 +76,6 @@ def show_kubelet(**options: Any) -> int:
     Example:
       pinfold config kubelet
     """
-    from pinfold.commands.config.command import run_show_kubelet
-
     return run_show_kubelet(**options)
 
 
@@ -95,8 +91,6 @@ def reload(**options: Any) -> int:
     Example:
       pinfold config reload
     """
-    from pinfold.commands.config.reload import run_reload
-
     return run_reload(**options)
 
 

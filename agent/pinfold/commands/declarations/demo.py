@@ -4,6 +4,8 @@ from typing import Any
 
 import click
 
+lazy from pinfold.commands.demo.command import run_demo
+
 
 @click.command()
 def command(**options: Any) -> int:
@@ -17,6 +19,4 @@ def command(**options: Any) -> int:
     Example:
       pinfold demo
     """
-    from pinfold.commands.demo.command import run_demo
-
     return run_demo(**options)

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from pinfold.parts.device_plugin.directory import DEFAULT_DIRECTORY
+lazy from pinfold.commands.device_plugin import run_device_plugin
 
 
 @click.command()
@@ -34,6 +35,4 @@ def command(**options: Any) -> int:
     Example:
       pinfold device-plugin
     """
-    from pinfold.commands.device_plugin import run_device_plugin
-
     return run_device_plugin(**options)

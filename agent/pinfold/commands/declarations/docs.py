@@ -5,11 +5,10 @@ from typing import Any
 import click
 
 from pinfold.tools.manual import find_pages
+lazy from pinfold.commands.docs.command import find_manual_directory, run_docs
 
 
 def _complete_page_name(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
-    from pinfold.commands.docs.command import find_manual_directory
-
     return [name for name in find_pages(find_manual_directory()) if name.startswith(prefix)]
 
 
@@ -29,6 +28,4 @@ def command(**options: Any) -> int:
       pinfold docs config.schema.json > config.schema.json
       pinfold docs --path
     """
-    from pinfold.commands.docs.command import run_docs
-
     return run_docs(**options)

@@ -6,6 +6,7 @@ import click
 
 from pinfold.commands.common.options import add_config_options
 from pinfold.support.output import add_output_option
+lazy from pinfold.commands.doctor import run_doctor
 
 
 @click.command()
@@ -29,6 +30,4 @@ def command(**options: Any) -> int:
       pinfold doctor
       pinfold doctor --config ./config.yaml -o json
     """
-    from pinfold.commands.doctor import run_doctor
-
     return run_doctor(**options)

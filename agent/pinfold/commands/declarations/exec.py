@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_socket_option
+lazy from pinfold.commands.exec import run_exec
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -32,6 +33,4 @@ def command(**options: Any) -> int:
       pinfold exec web app -- ./server --port 8080
       pinfold exec -v batch/job main -- sh -c 'grep allowed_list /proc/self/status'
     """
-    from pinfold.commands.exec import run_exec
-
     return run_exec(**options)

@@ -12,6 +12,7 @@ from pinfold.commands.common.options import (
     add_socket_option,
 )
 from pinfold.support.output import add_output_option
+lazy from pinfold.commands.explain.command import run_explain
 
 
 @click.command()
@@ -74,6 +75,4 @@ def command(**options: Any) -> int:
       pinfold explain --sample web.yaml
       pinfold explain --sysroot node.tar.gz web.yaml
     """
-    from pinfold.commands.explain.command import run_explain
-
     return run_explain(**options)

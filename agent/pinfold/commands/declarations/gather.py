@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_config_options, add_socket_option
+lazy from pinfold.commands.gather import run_gather
 
 
 @click.command()
@@ -37,6 +38,4 @@ def command(**options: Any) -> int:
       pinfold gather
       pinfold gather -o /tmp/support.tar.gz --no-redact
     """
-    from pinfold.commands.gather import run_gather
-
     return run_gather(**options)

@@ -6,6 +6,8 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_config_options
+lazy from pinfold.commands.host_services import run_host_services
+lazy from pinfold.tools.installation.boot import isolate_before_services
 
 
 @click.command()
@@ -46,9 +48,6 @@ def command(**options: Any) -> int:
       pinfold host-services --remove
     """
     if options["mode"] == "boot":
-        from pinfold.tools.installation.boot import isolate_before_services
-
         return isolate_before_services()
-    from pinfold.commands.host_services import run_host_services
 
     return run_host_services(**options)

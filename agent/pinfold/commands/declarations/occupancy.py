@@ -8,6 +8,7 @@ import click
 from pinfold.commands.common.agent_discovery import find_node_socket
 from pinfold.commands.common.options import DetectedOption, add_filename_option, add_namespace_option
 from pinfold.support.output import add_output_option
+lazy from pinfold.commands.occupancy import run_occupancy
 
 
 @click.command()
@@ -40,6 +41,4 @@ def command(**options: Any) -> None:
       pinfold occupancy --queue research
       pinfold occupancy --watch -o json
     """
-    from pinfold.commands.occupancy import run_occupancy
-
     run_occupancy(**options)

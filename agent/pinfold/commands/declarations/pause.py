@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_socket_option
+lazy from pinfold.commands.pause import run_pause
 
 
 @click.command()
@@ -26,6 +27,4 @@ def command(**options: Any) -> int:
       pinfold pause
       pinfold pause --off
     """
-    from pinfold.commands.pause import run_pause
-
     return run_pause(**options)

@@ -2,16 +2,18 @@
 
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from pinfold.commands.common.options import add_socket_option
 from pinfold.errors import AgentError
-
-if TYPE_CHECKING:
-    from pinfold.model.quantity import Quantity
-    from pinfold.policies.pods.cpu_preferences import CPUPreferences
+lazy from pinfold.commands.pin.command import run_pin, run_unpin
+lazy from pinfold.model.cpuset import MAX_CPUS, CPUSet
+lazy from pinfold.model.pod import CPU, MEMORY
+lazy from pinfold.model.quantity import Quantity, QuantityError
+lazy from pinfold.model.text.plurals import format_count
+lazy from pinfold.policies.pods.cpu_preferences import CPUPreferences, InvalidPreferenceError, parse_preferences
 
 _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
@@ -20,10 +22,6 @@ _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 def _parse_quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
     if text is None:
         return None
-    from pinfold.model.cpuset import MAX_CPUS, CPUSet
-    from pinfold.model.pod import CPU, MEMORY
-    from pinfold.model.quantity import Quantity, QuantityError
-    from pinfold.model.text.plurals import format_count
 
     if option.name == CPU and re.fullmatch(r"[0-9]+([,-][0-9]+)+", text):
         advice = ""
@@ -58,7 +56,6 @@ def _parse_preferences(
 ) -> CPUPreferences | None:
     if not texts:
         return None
-    from pinfold.policies.pods.cpu_preferences import InvalidPreferenceError, parse_preferences
 
     try:
         return parse_preferences(",".join(texts))
@@ -134,8 +131,6 @@ def pin(**options: Any) -> int:
       pinfold pin haproxy.service --cpu 4 --prefer whole-cores,near=eth0
       pinfold pin --container shop --cpu 2 --memory 1Gi
     """
-    from pinfold.commands.pin.command import run_pin
-
     return run_pin(**options)
 
 
@@ -157,6 +152,4 @@ def unpin(**options: Any) -> int:
       pinfold unpin redis-server.service && systemctl restart redis-server
       pinfold unpin --container shop
     """
-    from pinfold.commands.pin.command import run_unpin
-
     return run_unpin(**options)

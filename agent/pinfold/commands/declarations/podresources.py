@@ -9,6 +9,7 @@ from pinfold.commands.common.agent_discovery import find_podresources_socket
 from pinfold.commands.common.group import CommandGroup
 from pinfold.commands.common.options import DetectedOption, add_namespace_option, require_finite
 from pinfold.support.output import add_output_option
+lazy from pinfold.commands.podresources import run_check
 
 
 @click.group(cls=CommandGroup)
@@ -53,6 +54,4 @@ def check(**options: Any) -> None:
       pinfold podresources check team-a/trainer
       pinfold podresources check --socket /var/lib/kubelet/pod-resources/kubelet.sock -o json
     """
-    from pinfold.commands.podresources import run_check
-
     run_check(**options)

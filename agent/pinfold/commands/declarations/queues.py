@@ -12,6 +12,8 @@ from pinfold.model.queue import PROFILE_NAMES, SCHEDULER_NAME
 from pinfold.support.output import (
     add_output_option,
 )
+lazy from pinfold.commands.queues.command import run_check_resize, run_reclaim, run_simulate, run_status
+lazy from pinfold.commands.queues.serve import run_serve
 
 _RULES = (
     click.argument("files", nargs=-1, metavar="[FILE...]"),
@@ -159,8 +161,6 @@ def serve(**options: Any) -> int:
       pinfold queues serve --set queues.objects='[/etc/pinfold/queues]'
       pinfold queues serve --config queues.yaml
     """
-    from pinfold.commands.queues.serve import run_serve
-
     return run_serve(**options)
 
 
@@ -183,8 +183,6 @@ def status(**options: Any) -> int:
       pinfold queues status --server http://127.0.0.1:9558
       kubectl get queues,podgroups,priorityclasses,pods,nodes -A -o json | pinfold queues status -
     """
-    from pinfold.commands.queues.command import run_status
-
     return run_status(**options)
 
 
@@ -219,8 +217,6 @@ def check_resize(**options: Any) -> int:
       pinfold queues check-resize cluster.yaml --pod prod/web --set main.cpu=4 --set main.memory=8Gi
       kubectl get pod web -n prod -o json | pinfold queues check-resize - --pod prod/web --set main.cpu=4 --server http://127.0.0.1:9558
     """
-    from pinfold.commands.queues.command import run_check_resize
-
     return run_check_resize(**options)
 
 
@@ -263,8 +259,6 @@ def reclaim(**options: Any) -> int:
     Examples:
       pinfold queues reclaim cluster.yaml --job research/train-7 --in-quota-priority
     """
-    from pinfold.commands.queues.command import run_reclaim
-
     return run_reclaim(**options)
 
 
@@ -280,6 +274,4 @@ def simulate_command(**options: Any) -> int:
     Examples:
       pinfold queues simulate cluster.yaml --in-quota-priority
     """
-    from pinfold.commands.queues.command import run_simulate
-
     return run_simulate(**options)

@@ -8,6 +8,7 @@ from pinfold.commands.common.options import (
     add_config_options,
     add_socket_option,
 )
+lazy from pinfold.commands.release import run_release
 
 
 @click.command()
@@ -35,6 +36,4 @@ def command(**options: Any) -> int:
       pinfold release --plan
       systemctl disable --now pinfold && pinfold release --apply
     """
-    from pinfold.commands.release import run_release
-
     return run_release(**options)

@@ -4,6 +4,8 @@ from typing import Any
 
 import click
 
+lazy from pinfold.commands.replay import run_replay
+
 
 @click.command()
 @click.argument("files", nargs=-1, required=True, metavar="FILE...")
@@ -31,6 +33,4 @@ def command(**options: Any) -> int:
       pinfold replay --check take_cpus.jsonl.gz
       pinfold replay --check pinfold-gather-20261129-210000.tar.gz
     """
-    from pinfold.commands.replay import run_replay
-
     return run_replay(**options)

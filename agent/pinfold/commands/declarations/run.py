@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_config_options
+lazy from pinfold.commands.run.command import run_agent
 
 
 @click.command()
@@ -52,6 +53,4 @@ def command(**options: Any) -> int:
       pinfold run --config ./config.yaml --set state.directory=/tmp/pinfold
       pinfold run --directory ./try --sample
     """
-    from pinfold.commands.run.command import run_agent
-
     return run_agent(**options)

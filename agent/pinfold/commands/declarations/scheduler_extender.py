@@ -4,6 +4,8 @@ from typing import Any
 
 import click
 
+lazy from pinfold.commands.scheduler_extender import run_scheduler_extender
+
 DEFAULT_PORT = 9561
 
 
@@ -36,6 +38,4 @@ def command(**options: Any) -> int:
       KUBECONFIG=~/.kube/config pinfold scheduler-extender
       pinfold scheduler-extender --port 8888
     """
-    from pinfold.commands.scheduler_extender import run_scheduler_extender
-
     return run_scheduler_extender(**options)

@@ -6,6 +6,7 @@ import click
 
 from pinfold.commands.common.options import add_filename_option, add_namespace_option, add_socket_option
 from pinfold.support.output import add_output_option
+lazy from pinfold.commands.status import run_status
 
 
 @click.command()
@@ -37,6 +38,4 @@ def command(**options: Any) -> int:
       pinfold status -o json
       pinfold status --watch
     """
-    from pinfold.commands.status import run_status
-
     return run_status(**options)

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_sample_option
+lazy from pinfold.commands.topology import run_topology
 
 _EPILOG = """\b
 Examples:
@@ -38,6 +39,4 @@ def command(**options: Any) -> None:
     The output includes the memory and hugepages of each NUMA node, NUMA distances, the NUMA node of each network interface,
     GPU and NVMe drive, and notes about unusual topologies.
     """
-    from pinfold.commands.topology import run_topology
-
     run_topology(**options)

@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import add_config_options
+lazy from pinfold.commands.uninstall import run_uninstall
 
 
 @click.command()
@@ -32,6 +33,4 @@ def command(**options: Any) -> int:
       pinfold uninstall
       pinfold uninstall --apply --purge
     """
-    from pinfold.commands.uninstall import run_uninstall
-
     return run_uninstall(**options)

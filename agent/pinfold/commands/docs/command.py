@@ -12,6 +12,7 @@ from pinfold.errors import AgentError, BadInputError
 from pinfold.support.display.terminal_text import labelled, unwrapped
 from pinfold.support.output import print_document, print_line, print_lines, terminal_width
 from pinfold.tools.manual import ATTACHMENT_SECTION, DATA_FORMATS, find_pages, section_of
+lazy from pinfold.commands.docs.rendering import render_page
 
 _PACKAGE = Path(__file__).resolve().parents[2]
 _FIRST_PAGE = "try"
@@ -49,8 +50,6 @@ def run_docs(page: str | None, path_only: bool) -> int:
     if path_only:
         print_line(unwrapped(str(path)))
     elif (width := terminal_width()) and path.suffix == ".md":
-        from pinfold.commands.docs.rendering import render_page
-
         run_until_stopped()
         click.echo_via_pager(render_page(path.read_text(encoding="utf-8"), width))
     else:

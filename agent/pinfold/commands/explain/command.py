@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -48,9 +48,12 @@ from pinfold.reconcile.queue_gate import is_queued
 from pinfold.support.display.table import Tone, toned
 from pinfold.support.output import join_paragraphs, print_line, print_result, terminal_width
 from pinfold.support.progress import report_progress
-
-if TYPE_CHECKING:
-    from pinfold.config.schema import Config
+lazy from pinfold.commands.explain.interference import add_interference_findings
+lazy from pinfold.commands.explain.offline_node import open_offline_node
+lazy from pinfold.config.load import load
+lazy from pinfold.config.resolve.managers import feature_gates, removes_pod_quotas
+lazy from pinfold.config.schema import Config
+lazy from pinfold.explain.snapshot_encoding import decode_snapshot
 
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
@@ -78,7 +81,6 @@ def run_explain(
     reader = _ManifestReader()
     if offline or sample or root is not None or config is not None or flags or state_path is not None:
         manifests = dict(_read_manifest_arguments(pods, files))
-        from pinfold.commands.explain.offline_node import open_offline_node
 
         with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as node:
             results = _explain_offline(reader, manifests, node)
@@ -166,8 +168,6 @@ def _explain_via_agent(
             for name in files[subject]:
                 yield from results.get(name, ())
         else:
-            from pinfold.commands.explain.interference import add_interference_findings
-
             yield from (add_interference_findings(client, each) for each in _explain_pod(client, subject, namespace))
 
 
@@ -191,8 +191,6 @@ def _explain_manifest_files(
 
     That can take minutes, so this process does it if the agent's snapshot is enough.
     """
-    from pinfold.explain.snapshot_encoding import decode_snapshot
-
     try:
         answer = client.call("snapshot", {})
     except AgentNotRunningError as error:
@@ -239,9 +237,6 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
 
     This node's configuration is ignored, because the manifest may be meant for another node.
     """
-    from pinfold.config.load import load
-    from pinfold.config.schema import Config
-
     return load(path, parse_config_overrides(flags)).config if path is not None or flags else Config()
 
 
@@ -251,11 +246,8 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
     config: provides the feature gates and the topology scope. With the default configuration, both scopes are checked.
     output: the output format.
     """
-    from pinfold.config.resolve.managers import feature_gates
-
     gates = FeatureGates.of(feature_gates(config), kubelet_version=config.kubeletVersion)
     scope: TopologyScope | None = None
-    from pinfold.config.schema import Config
 
     if config != Config():  # without a topology policy the scope has no effect
         aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
@@ -279,7 +271,6 @@ def _collect_lint_findings(
     template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
 ) -> tuple[LintFinding, ...]:
     desired, prefix_paths = template.desired, template.prefix_finding_paths
-    from pinfold.config.resolve.managers import removes_pod_quotas
 
     findings = lint_manifest(
         desired,

@@ -13,6 +13,8 @@ from pinfold.parts.teams.evicted_units import read_unit_graph
 from pinfold.parts.teams.offline_return import EvictedServices, format_start_command
 from pinfold.parts.teams.rules.unit_graph import AGENT_UNIT, Workload, plan_stop
 from pinfold.policies.pods.host_workloads import loadable_unit, may_be_evicted, systemd_service_for_pod
+lazy from pinfold.checkpoints.store import StateStore
+lazy from pinfold.config.load import load
 
 type Status = Mapping[str, Any]
 
@@ -71,9 +73,8 @@ def describe_return(before: Status, after: Status, pod: str = "") -> list[str]:
 
 def give_back_without_agent(bus: SystemdBus, pins: Sequence[Pod]) -> list[str]:
     """End the evictions of all victims except these pins, and return the lines to print."""
-    from pinfold.checkpoints.store import StateStore
-    from pinfold.config.load import load  # slow to import
 
+    # slow to import
     directory = Path(load(find_config(None)).config.state.directory)
     services = EvictedServices(directory, bus, {pin.uid: systemd_service_for_pod(pin) for pin in pins})
     units: list[str] = []

@@ -27,6 +27,7 @@ from pinfold.policies.pods.host_workloads import (
 )
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.support.file_types import exists
+lazy from pinfold.config.load import load
 
 
 def read_other_pins(path: Path) -> list[Pod]:
@@ -43,7 +44,7 @@ def resolve_manifest_path(clients: HostClients, pod: str) -> Path:
     try:
         directory = clients.agent.call("manifests", {})["directory"]
     except AgentNotRunningError:
-        from pinfold.config.load import load  # slow to import
+        # slow to import
 
         if (source := load(find_config(None)).config.sources.manifests) is None:
             raise

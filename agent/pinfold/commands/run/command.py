@@ -13,8 +13,12 @@ from pinfold.commands.common.options import parse_config_overrides
 from pinfold.errors import AgentError
 from pinfold.support.file_sizes import FileTooLargeError, read_limited
 from pinfold.support.log import configure_logging, log_event
-from pinfold.support.process.interning import disable_string_interning
 from pinfold.support.process.own_pod import TRY_WITHOUT_ROOT, own_pod_name
+lazy from pinfold.commands.run.directory import run_agent_in_directory
+lazy from pinfold.config.load import DEFAULT_PATH, LoadedConfig, load
+lazy from pinfold.config.yaml_file import MAX_BYTES
+lazy from pinfold.startup.exit_reason import recording_failure
+lazy from pinfold.startup.run import run
 
 
 def run_agent(
@@ -33,7 +37,6 @@ def run_agent(
     run_until_stopped()
     configure_logging(verbose=verbose)
     values = parse_config_overrides(flags)
-    click.get_current_context().with_resource(disable_string_interning())
     if directory is None:
         # Disable garbage collection during startup: it took a fifth of the startup time, and almost all objects are
         # long-lived.
@@ -47,8 +50,6 @@ def run_agent(
         finally:
             gc.enable()
     else:
-        from pinfold.commands.run.directory import run_agent_in_directory
-
         run_agent_in_directory(directory.resolve(), config, values, sample=sample)
     return 0
 
@@ -56,13 +57,9 @@ def run_agent(
 def _run_agent_with_fallback_config(
     config: Path | None, overrides: dict[str, Any], initial: Path | None, fallback: Path | None
 ) -> None:
-    from pinfold.config.load import DEFAULT_PATH, LoadedConfig, load
-    from pinfold.startup.exit_reason import recording_failure
 
     def run_with(loaded: LoadedConfig) -> None:
         with recording_failure(loaded.config):
-            from pinfold.startup.run import run
-
             run(loaded, config, overrides, on_started=_resume_garbage_collection)
 
     if initial is not None and not _read_file_or_empty(initial):
@@ -89,8 +86,6 @@ def _run_agent_with_fallback_config(
 
 
 def _read_file_or_empty(path: Path) -> bytes:
-    from pinfold.config.yaml_file import MAX_BYTES
-
     try:
         return read_limited(path, MAX_BYTES).strip()
     except FileTooLargeError:

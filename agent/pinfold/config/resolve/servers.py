@@ -4,15 +4,12 @@ from collections.abc import Sequence
 from itertools import combinations
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pinfold.config.load import ConfigError
 from pinfold.config.schema import ClientGroup, Config, HTTPSection, PodResourcesSection, QueuesAPISection
 from pinfold.podresources.endpoints import Endpoint, RateLimit
 from pinfold.support.servers.sockets import SocketAccess, parse_group
-
-if TYPE_CHECKING:
-    from pinfold.support.servers.tls import ServerTLS
+lazy from pinfold.support.servers.tls import ServerTLS
 
 QUEUE_LISTENERS = ("queues.api", "queues.webhook", "queues.grpc")
 
@@ -69,7 +66,6 @@ def build_http_tls(config: Config) -> ServerTLS | None:
     section = config.http
     if not section.certificate:
         return None
-    from pinfold.support.servers.tls import ServerTLS
 
     return ServerTLS(Path(section.certificate), Path(section.key), Path(section.clientCA) if section.clientCA else None)
 

@@ -10,7 +10,6 @@ from dataclasses import replace
 from http import HTTPStatus
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
 from pinfold.config.kubelet.locate import locate_kubelet
@@ -18,11 +17,13 @@ from pinfold.config.load import ConfigError
 from pinfold.config.schema import APIServerSourceSection, Config, PodsSourceSection, ServerSource
 from pinfold.errors import AgentError
 from pinfold.support.process.own_pod import own_pod_name
-
-if TYPE_CHECKING:
-    from pinfold.pods.sources.pods_api import EventLoop
-    from pinfold.pods.sources.source import PodSourceRunner
-    from pinfold.support.kube.access import ConnectionSettings
+lazy from pinfold.pods.sources.apiserver import MAX_PAGE_BYTES, PATH, APIServerSource
+lazy from pinfold.pods.sources.kubelet import MAX_BYTES, KubeletSource
+lazy from pinfold.pods.sources.pods_api import EventLoop, PodsAPISettings, PodsAPISource, probe_pods_api
+lazy from pinfold.pods.sources.source import PodSourceRunner
+lazy from pinfold.support.kube.access import ConnectionSettings, is_loopback
+lazy from pinfold.support.kube.client import HTTPClient, StatusError
+lazy from pinfold.support.kube.kubeconfig import read_kubeconfig
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # the service account mount in a pod
 _KUBELET_PORT = 10250
@@ -51,20 +52,14 @@ def build_pod_sources(
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
     label = config.reports.queueLabel
     if pods is not None:
-        from pinfold.pods.sources.pods_api import PodsAPISettings, PodsAPISource
-
         found.append(
             PodsAPISource(PodsAPISettings(_pods_api_socket_path(config, pods), pods.timeoutSeconds), loop, label).feed
         )
     if kubelet is not None:
-        from pinfold.pods.sources.kubelet import KubeletSource
-
         found.append(
             KubeletSource(_kubelet_connection_settings(config, kubelet, environment), kubelet.periodSeconds, label).feed
         )
     if apiserver is not None:
-        from pinfold.pods.sources.apiserver import APIServerSource
-
         found.append(
             APIServerSource(
                 _apiserver_connection_settings(apiserver, environment),
@@ -88,7 +83,6 @@ def build_connection_settings(
     default_url: the URL to use if the section sets none.
     service_account_dir: provides the default CA and token.
     """
-    from pinfold.support.kube.access import ConnectionSettings
 
     def resolve_path(name: str, default: str = "") -> Path | None:
         if name:
@@ -149,8 +143,6 @@ def _kubelet_connection_settings(
     it belongs to this machine, so that the token never leaves it. A kubelet without a verified certificate is identified
     by its user.
     """
-    from pinfold.support.kube.access import is_loopback
-
     url = urlsplit((found := build_connection_settings(section)).url)
     is_local_kubelet = is_loopback(url.hostname or "") and url.port == _KUBELET_PORT
     addresses = filter(_is_own_address, environment.get("NODE_IPS", "").split(",") if is_local_kubelet else ())
@@ -178,8 +170,6 @@ def _apiserver_connection_settings(
     section: APIServerSourceSection, environment: Mapping[str, str]
 ) -> ConnectionSettings:
     if section.kubeconfig:
-        from pinfold.support.kube.kubeconfig import read_kubeconfig
-
         return replace(read_kubeconfig(Path(section.kubeconfig)), timeout_seconds=section.timeoutSeconds)
     if section.url:
         return build_connection_settings(section)
@@ -208,7 +198,6 @@ def fetch_kubelet_configz(config: Config, environment: Mapping[str, str] = os.en
     section = config.sources.kubelet
     if section is None:
         return b""
-    from pinfold.support.kube.client import HTTPClient
 
     try:
         found = replace(
@@ -225,16 +214,11 @@ def probe_sources(
     """Query each pod source other than the manifest directory once, and yield its name and its error (None on success)."""
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
     if pods is not None:
-        from pinfold.pods.sources.pods_api import probe_pods_api
-
         yield (
             "pods",
             _call_and_return_error(lambda: probe_pods_api(_pods_api_socket_path(config, pods), pods.timeoutSeconds)),
         )
     if kubelet is not None:
-        from pinfold.pods.sources.kubelet import MAX_BYTES
-        from pinfold.support.kube.client import HTTPClient
-
         yield (
             "kubelet",
             _call_and_return_error(
@@ -249,9 +233,6 @@ def probe_sources(
 
 def _probe_apiserver(config: Config, section: APIServerSourceSection, environment: Mapping[str, str]) -> None:
     """Raise AgentError if the pods cannot be listed, or if the Node does not exist, which only makes the list empty."""
-    from pinfold.pods.sources.apiserver import MAX_PAGE_BYTES, PATH
-    from pinfold.support.kube.client import HTTPClient, StatusError
-
     server = HTTPClient(_apiserver_connection_settings(section, environment))
     name = node_name(config, environment)
     server.get(PATH, {"fieldSelector": f"spec.nodeName={name}", "limit": "1"}, limit=MAX_PAGE_BYTES)

@@ -12,14 +12,12 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self, cast
 
 from pinfold import __version__
 from pinfold.errors import AgentError
 from pinfold.support.process.own_pod import SEE_AGENT_LOG, TRY_WITHOUT_ROOT, hint_for_deployment
-
-if TYPE_CHECKING:
-    from pinfold.model.status_keys import Status
+lazy from pinfold.model.status_keys import Status
 
 REFRESH = "refresh"  # the request that only waits for one iteration of the loop
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.mode import Mode
@@ -59,9 +59,7 @@ from pinfold.policies.host_units.conflicts import ALLOWED_CPUS, Confinement, par
 from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.process.worker import Worker
-
-if TYPE_CHECKING:  # the boot waits for this module's imports, and this one would add half
-    from pinfold.daemon.decide.state import Snapshot
+lazy from pinfold.daemon.decide.state import Snapshot
 
 _log = logging.getLogger("pinfold")
 _WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation

@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import StateManager
@@ -48,9 +47,8 @@ from pinfold.reconcile.start_waits import describe_missed_wait, has_other_cpu_re
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.worker import Worker
-
-if TYPE_CHECKING:
-    from pinfold.daemon.gate.plugin import StartGate
+lazy from pinfold.daemon.gate.plugin import StartGate
+lazy from pinfold.enforcement.runtime.cri import CRIClient
 
 _log = logging.getLogger("pinfold")
 _SAVE_SECONDS = 0.1  # after this, an init container starts while its record is still being written
@@ -278,8 +276,6 @@ class UnpinnedStartTracker:
 
 def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
     """Start a worker thread that stops containers through the runtime. Return a function that queues a container to stop."""
-    from pinfold.enforcement.runtime.cri import CRIClient
-
     client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()
 
     def stop_queued_containers() -> None:

@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pinfold.config.resolve.sources import is_cluster_node, node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config, UpstreamSection
@@ -31,10 +30,8 @@ from pinfold.policies.managers import Managers
 from pinfold.reconcile.devices.claimed import ClaimableDevices, index_slices, resolve_claims
 from pinfold.reconcile.observation import Observation
 from pinfold.topology.machine import Machine
-
-if TYPE_CHECKING:
-    from pinfold.daemon.observe.claim_readers import ClaimReader, SliceWatch
-    from pinfold.support.kube.access import ConnectionSettings
+lazy from pinfold.daemon.observe.claim_readers import ClaimKey, ClaimReader, SliceWatch
+lazy from pinfold.support.kube.access import ConnectionSettings
 
 
 @dataclass(slots=True)
@@ -113,8 +110,6 @@ class ClaimWatch(Feature):
         return claims, self._claimable.by_driver
 
     def _start_readers(self, connection: ConnectionSettings) -> tuple[SliceWatch, ClaimReader]:
-        from pinfold.daemon.observe.claim_readers import ClaimReader, SliceWatch
-
         locate = partial(locate_slice_devices, root=Path(self._config.node.root))
         slices = SliceWatch(connection, node_name(self._config), locate, self._on_change)
         reader = ClaimReader(connection, self._on_change)
@@ -150,8 +145,6 @@ class ClaimWatch(Feature):
         self._claimable = replace(index_slices(snapshot[0], numa_nodes, node_name(self._config)), error=snapshot[1])
 
     def _resolve(self, slices: SliceWatch, reader: ClaimReader, now: float) -> dict[str, PodClaims]:
-        from pinfold.daemon.observe.claim_readers import ClaimKey
-
         resolved: dict[str, PodClaims] = {}
         wanted: list[ClaimKey] = []
         for uid, tracked in self._pods.items():

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from pinfold.daemon.decide.state import StateManager
 from pinfold.model.devices import NO_DEVICES, NodeDevices
@@ -21,9 +20,7 @@ from pinfold.reconcile.devices.assigned import (
     requests_extended_resources,
 )
 from pinfold.support.log import log_event
-
-if TYPE_CHECKING:
-    from pinfold.podresources.upstream import UpstreamPoller
+lazy from pinfold.podresources.upstream import UpstreamPoller
 
 _log = logging.getLogger("pinfold")
 

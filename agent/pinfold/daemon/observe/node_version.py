@@ -14,16 +14,14 @@ import logging
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pinfold.config.resolve.kubelet.partitions import read_saved_partitions, save_partitions
 from pinfold.config.resolve.kubelet.version import apply_node_version, read_saved_version, save_version
 from pinfold.config.resolve.sources import is_cluster_node, node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config
 from pinfold.support.log import log_event
-
-if TYPE_CHECKING:
-    from pinfold.daemon.observe.version_poller import NodeVersionPoller
+lazy from pinfold.daemon.observe.version_poller import NodeVersionPoller
+lazy from pinfold.support.kube.client import HTTPClient
 
 _log = logging.getLogger("pinfold")
 
@@ -48,8 +46,6 @@ class NodeVersion:
         """Start to read the Node, if the agent has one. This does not wait for the API server."""
         if not is_cluster_node(self._config):
             return
-        from pinfold.daemon.observe.version_poller import NodeVersionPoller
-        from pinfold.support.kube.client import HTTPClient
 
         server = HTTPClient(resolve_apiserver_connection(self._config))
         self._poller = NodeVersionPoller(

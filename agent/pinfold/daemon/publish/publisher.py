@@ -5,7 +5,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from pinfold.checkpoints.kubelet_copies import KubeletFiles
 from pinfold.checkpoints.mode import Mode
@@ -26,9 +25,8 @@ from pinfold.policies.managers import Managers
 from pinfold.status.node_view import NodeSnapshots, NodeView
 from pinfold.support.process.bounded_calls import BackgroundCall, BoundedCalls
 from pinfold.support.servers.health import HealthCheckResult, HealthChecks
-
-if TYPE_CHECKING:
-    from pinfold.podresources.upstream import UpstreamPoller
+lazy from pinfold.checkpoints.formats.kubelet.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
+lazy from pinfold.podresources.upstream import UpstreamPoller
 
 _DRIFT_LINES = 20
 _NO_DEVICES = PassedDevices()
@@ -167,11 +165,6 @@ class KubeletCheckpointWriter:
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return
-        from pinfold.checkpoints.formats.kubelet.handover import (  # slow, and rarely enabled
-            NEWEST,
-            add_isolated_cpus_to_shared_pool,
-            export,
-        )
 
         try:
             if self._last is None or self._last[0] is not state:

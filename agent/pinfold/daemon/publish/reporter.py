@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from pinfold.config.resolve.sources import node_name
 from pinfold.config.schema import Config
@@ -26,13 +26,11 @@ from pinfold.occupancy.rules.values import Occupancy
 from pinfold.status.node_view import NodeView
 from pinfold.status.series import Counters
 from pinfold.support.log import log_event
-
-if TYPE_CHECKING:
-    from pinfold.occupancy.annotations.publish import StatusBuilder
-    from pinfold.occupancy.delivery.accountant_client import AccountantClient
-    from pinfold.occupancy.delivery.kubernetes import ReportWriter
-    from pinfold.occupancy.delivery.spool import ReportSpool
-    from pinfold.support.process.worker import Worker
+lazy from pinfold.occupancy.annotations.publish import StatusBuilder
+lazy from pinfold.occupancy.delivery.accountant_client import AccountantClient
+lazy from pinfold.occupancy.delivery.kubernetes import ReportWriter
+lazy from pinfold.occupancy.delivery.spool import ReportSpool
+lazy from pinfold.support.process.worker import Worker
 
 _log = logging.getLogger("pinfold")
 KUBERNETES_SINK = "kubernetes"

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
@@ -12,9 +11,9 @@ from pinfold.model.problems import Problem
 from pinfold.reconcile.startup_taint import why_taint_stays
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.servers.health import HealthChecks
-
-if TYPE_CHECKING:
-    from pinfold.daemon.gate.plugin import StartGate
+lazy from pinfold.daemon.gate.plugin import StartGate
+lazy from pinfold.daemon.publish.taint_remover import StartupTaintRemover
+lazy from pinfold.support.kube.client import HTTPClient
 
 
 class StartupTaint:
@@ -38,9 +37,6 @@ class StartupTaint:
         self._remover = None
         # The chart always lets the agent read its Node, so that it can at least say why the taint stays.
         if config.reports.kubernetes is not None or (config.sources.apiserver is not None and own_pod_name()):
-            from pinfold.daemon.publish.taint_remover import StartupTaintRemover
-            from pinfold.support.kube.client import HTTPClient
-
             server = HTTPClient(resolve_apiserver_connection(config))
             self._remover = StartupTaintRemover(server, node_name(config), self._find_reason, on_change)
 

@@ -24,6 +24,7 @@ from pinfold.pods.formats.workloads.pod_templates import PodTemplate, decode_tem
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.query_work import taking_turns, working_for
+lazy from pinfold.explain.snapshot_encoding import encode_snapshot
 
 QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
 _REFRESH_SECONDS = 10.0  # if the loop is busy for longer, the answer is from the last view
@@ -69,8 +70,6 @@ class ControlQueries:
             with taking_turns(self._turns["status"]):
                 return self._build_status(view, isolation)
         if method == "snapshot":
-            from pinfold.explain.snapshot_encoding import encode_snapshot
-
             node = view.take_snapshot()
             with taking_turns(self._turns["snapshot"]):
                 snapshot = encode_snapshot(node)

@@ -9,14 +9,11 @@ Sources: the kernel's cgroup-v1/hugetlb.rst, and the mount options in cgroup-v2.
 import re
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 from pinfold.enforcement.cgroups.errors import CgroupAction, CgroupError, translate_os_error
 from pinfold.enforcement.cgroups.files import KernelCgroupFiles
 from pinfold.model.cpuset import MAX_NODES
-
-if TYPE_CHECKING:
-    from pinfold.enforcement.cgroups.hierarchy import Hierarchy
+lazy from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 
 _FILES = KernelCgroupFiles()
 _UNKNOWN_NODE = MAX_NODES

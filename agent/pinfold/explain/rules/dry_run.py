@@ -57,6 +57,7 @@ from pinfold.reconcile.tokens.device_choice import (
     list_device_requests,
     predict_admission,
 )
+lazy from pinfold.explain.rules.resize_remedies import RemedyFinder
 
 _UNLIMITED = Quantity.of(2**62)
 
@@ -81,7 +82,6 @@ class Template(Protocol):
 
     @property
     def idle(self) -> str: ...
-
     def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]: ...
 
 
@@ -309,8 +309,6 @@ def _as_stalled(node: NodeSnapshot, run: DryRun) -> DryRun:
 
 def _without_replaced_pod(node: NodeSnapshot, record: PodRecord) -> NodeSnapshot:
     """Return the node as a pod's replacement finds it. A kubelet's pod comes after the pods that wait for its room."""
-    from pinfold.explain.rules.resize_remedies import RemedyFinder
-
     left = node.without([record.pod.uid])
     if not admitted_by_kubelet(record.source):
         return left
@@ -488,8 +486,6 @@ def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
 
 
 def _search_for_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
-    from pinfold.explain.rules.resize_remedies import RemedyFinder
-
     remedies = RemedyFinder(node, node.devices, node.rejected).find(derivation.pod.uid)
     if not remedies.hint:
         return derivation

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from pinfold.model.pod import Pod
 from pinfold.model.state import PodRecord, State
@@ -10,9 +10,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import WaitPreview
 from pinfold.reconcile.queue_gate import QueueVerdict
-
-if TYPE_CHECKING:
-    from pinfold.reconcile.steps.reconciliation import Handlers
+lazy from pinfold.reconcile.steps.reconciliation import Handlers
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +42,6 @@ class QueuePreview(Protocol):
 
     @property
     def handlers(self) -> Handlers: ...
-
     def keeps_queue(self, record: PodRecord, desired: DesiredPod) -> bool: ...
-
     def check_edit(self, state: State, record: PodRecord, desired: DesiredPod) -> QueueFinding: ...
-
     def check_new_pod(self, state: State, pod: Pod, *, has_room: bool) -> QueueFinding: ...

@@ -6,7 +6,6 @@ Three places build it: `NodeView.take_snapshot` in the agent, commands/explain/o
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.explain.rules.sharing_reasons import SharingReason
@@ -15,9 +14,7 @@ from pinfold.pods.desired import DesiredPod
 from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.observation import RejectedPod
-
-if TYPE_CHECKING:
-    from pinfold.reconcile.steps.reconciliation import Handlers
+lazy from pinfold.reconcile.steps.reconciliation import Handlers
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

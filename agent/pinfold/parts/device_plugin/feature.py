@@ -4,7 +4,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
 from pinfold.config.schema import Config, DevicePluginSection
@@ -18,9 +17,9 @@ from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.servers.loop import ServingLoop
-
-if TYPE_CHECKING:
-    from pinfold.parts.device_plugin.in_agent import AgentPlugin
+lazy from pinfold.parts.device_plugin.in_agent import AgentPlugin
+lazy from pinfold.parts.device_plugin.token_withdrawal import withdraw_tokens
+lazy from pinfold.support.kube.client import HTTPClient
 
 _log = logging.getLogger("pinfold")
 _REQUEST_SECONDS = 2.0
@@ -81,7 +80,6 @@ class TokenAdvertiser(Feature):
             directory = self._choose_directory(view)
             if directory is None:
                 return
-            from pinfold.parts.device_plugin.in_agent import AgentPlugin
 
             self._plugin = AgentPlugin(self._loop, directory, self._on_change, self._is_stalled)
             self._plugin.start()
@@ -109,9 +107,6 @@ class TokenAdvertiser(Feature):
             return
         try:
             if plugin.begin_stopping() and self._config.devicePlugin is not None:
-                from pinfold.parts.device_plugin.token_withdrawal import withdraw_tokens
-                from pinfold.support.kube.client import HTTPClient
-
                 connection = replace(resolve_apiserver_connection(self._config), timeout_seconds=_REQUEST_SECONDS)
                 withdraw_tokens(HTTPClient(connection), node_name(self._config), plugin.stop)
         except AgentError as error:

@@ -31,6 +31,9 @@ from pinfold.policies.pods.priority_classes import PriorityClasses
 from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.queue_gate import OVER_QUEUE, Answer, QueueVerdict, describe_claim
 from pinfold.status.node_view import NodeView
+lazy from pinfold.occupancy.delivery.accountant_client import AccountantClient, complete_answers, post_report
+lazy from pinfold.support.kube.access import AccessError
+lazy from pinfold.support.kube.client import HTTPClient
 
 if TYPE_CHECKING:
     from pinfold.daemon.publish.reporter import RemoteSink, Reporter
@@ -162,7 +165,6 @@ def build_queue_access(
             accountant_label=config.queues.queueLabel,
         )
     assert config.reports.accountant is not None
-    from pinfold.occupancy.delivery.accountant_client import AccountantClient
 
     client = next(each.sender for each in sinks if isinstance(each.sender, AccountantClient))
 
@@ -190,10 +192,6 @@ class _RemotePreview:
     priority_classes: PriorityClasses | None
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
-        from pinfold.occupancy.delivery.accountant_client import complete_answers, post_report
-        from pinfold.support.kube.access import AccessError
-        from pinfold.support.kube.client import HTTPClient
-
         verdict, report, section = (
             RemoteAnswers(self.label).check(state, pod, held),
             self.reporter.report,

@@ -5,6 +5,9 @@ from pathlib import Path
 
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError
+lazy from pinfold.parts.queues.accountant.object_input import check_object_files
+lazy from pinfold.parts.teams.rules.review import find_unknown_preemptibility
+lazy from pinfold.pods.sources.manifests import ManifestDirectory
 
 
 def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[str]]:
@@ -13,13 +16,9 @@ def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[st
     if not (section.enabled or section.objects):
         return (), ()
     # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
-    from pinfold.parts.queues.accountant.object_input import check_object_files
-    from pinfold.parts.teams.rules.review import find_unknown_preemptibility
 
     pods = []
     if section.enabled and config.sources.manifests is not None:
-        from pinfold.pods.sources.manifests import ManifestDirectory
-
         pods = [manifest.pod for manifest in ManifestDirectory(Path(config.sources.manifests.path)).list_pods().pods]
     names = {
         f"the label {label} of pod {pod.namespaced_name}": pod.labels[label] for pod in pods if pod.labels.get(label)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pinfold.checkpoints.mode import Mode
 from pinfold.daemon.decide.state import Snapshot, StateManager
@@ -54,9 +54,7 @@ from pinfold.status.node_view import NodeView
 from pinfold.status.series import Counters
 from pinfold.support.log import log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
-
-if TYPE_CHECKING:
-    from pinfold.parts.queues.host.gate import HostQueues
+lazy from pinfold.parts.queues.host.gate import HostQueues
 
 _CHECK_SECONDS = 10.0  # how often to ask systemd about the units of waiting victims, and about obstacles
 _SLOW_SECONDS = 2.0  # after a longer reading of the units, queries and checks use its result for a while

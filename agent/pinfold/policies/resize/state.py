@@ -7,7 +7,6 @@ conditions are the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-128
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from pinfold.model.pod import (
     Container,
@@ -30,9 +29,7 @@ from pinfold.policies.pods.requests import (
     pod_requests,
     resize_infeasible,
 )
-
-if TYPE_CHECKING:
-    from pinfold.policies.resize.decide import ResizeResult
+lazy from pinfold.policies.resize.decide import ResizeResult
 
 _RESIZE_IN_PROGRESS = "PodResizeInProgress"
 _PENDING_REASONS = {ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "Infeasible"}

@@ -11,6 +11,8 @@ import re
 from collections.abc import Iterator
 from typing import Self
 
+lazy from rich.cells import cell_len
+
 from pinfold.model.text.safe_text import visible
 
 MIN_WIDTH = 20  # narrower terminals get lines of this width
@@ -64,7 +66,7 @@ def display_width(text: str) -> int:
     plain = _COLOR.sub("", text) if "\x1b" in text else text
     if plain.isascii():
         return len(plain)
-    from rich.cells import cell_len  # most output is ASCII, and need not wait for this import
+    # most output is ASCII, and need not wait for this import
 
     return cell_len(plain)
 

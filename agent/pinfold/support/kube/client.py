@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from http.client import HTTPException
-from typing import TYPE_CHECKING, cast
+from typing import cast
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from urllib3 import HTTPHeaderDict
@@ -23,15 +23,14 @@ from urllib3.connection import HTTPConnection, HTTPSConnection, ProxyConfig
 from urllib3.exceptions import HTTPError, NewConnectionError
 from urllib3.response import HTTPResponse
 from urllib3.util import make_headers, parse_url
+lazy from _typeshed import WriteableBuffer
+lazy from urllib3.contrib.socks import SOCKSHTTPSConnection
 
 from pinfold import __version__
 from pinfold.support.file_types import exists, is_file
 from pinfold.support.kube.access import AccessError, ConnectionSettings, create_tls_client_context, proxy_url
 from pinfold.support.kube.credentials import Credentials
 from pinfold.support.process.port_owner import describe_user, list_listening_uids, wait_for_peer_uid
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 _MAX_ERROR_TEXT = 16 * 1024  # bytes read from an error response
 _LONGEST_RETRY_AFTER = 600.0  # seconds
@@ -345,8 +344,6 @@ class HTTPClient:
         proxy = urlsplit(address)
         account = unquote(proxy.username or ""), unquote(proxy.password or "")
         if proxy.scheme.startswith("socks"):
-            from urllib3.contrib.socks import SOCKSHTTPSConnection
-
             return SOCKSHTTPSConnection(
                 {
                     "socks_version": _SOCKS5,

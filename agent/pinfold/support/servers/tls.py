@@ -10,12 +10,11 @@ import ssl
 import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import grpc
 
 from pinfold.errors import AgentError
-
-if TYPE_CHECKING:
-    import grpc
 
 log = logging.getLogger(__name__)
 
@@ -180,7 +179,7 @@ class GRPCCertificates:
     def credentials(self) -> grpc.ServerCredentials:
         """Return the server credentials for the listening port. Raises CertificateError."""
         self._tls.context()
-        import grpc  # slow, and not needed to check a configuration
+        # slow, and not needed to check a configuration
 
         return grpc.dynamic_ssl_server_credentials(
             self._read_certificates(),
@@ -199,8 +198,6 @@ class GRPCCertificates:
             return found
 
     def _read_certificates(self) -> grpc.ServerCertificateConfiguration:
-        import grpc
-
         certificate, key, client_ca = self._files
         roots = None if client_ca is None else client_ca.read_bytes()
         return grpc.ssl_server_certificate_configuration([(key.read_bytes(), certificate.read_bytes())], roots)

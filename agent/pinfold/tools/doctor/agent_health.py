@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pinfold.checkpoints.direct_access import read_state
 from pinfold.checkpoints.files import is_locked
@@ -34,9 +34,9 @@ from pinfold.support.process.own_pod import hint_for_deployment, own_pod_name
 from pinfold.support.servers.sockets import SocketInUseError, SocketPathError, check_sockets_not_in_use
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.tools.installation.settings import parse_config_path
-
-if TYPE_CHECKING:
-    from pinfold.explain.rules.snapshot import NodeSnapshot
+lazy from pinfold.daemon.inbox import RequestCancelledError
+lazy from pinfold.explain.rules.snapshot import NodeSnapshot
+lazy from pinfold.explain.snapshot_encoding import decode_snapshot
 
 TIMEOUT_SECONDS = 20.0  # as long as the liveness probe tolerates a blocked loop
 NOT_RUNNING = CheckResult("agent", Severity.OK, "no agent is running")
@@ -61,7 +61,6 @@ class AgentProbe:
             return AgentError("no agent is responding", hint="start the agent, and run this command again")
         if isinstance(self.snapshot, AgentError):
             return self.snapshot
-        from pinfold.explain.snapshot_encoding import decode_snapshot
 
         try:
             return decode_snapshot(self.snapshot)
@@ -100,8 +99,6 @@ def _does_loop_respond(client: ControlClient) -> bool:
     try:
         client.call(REFRESH, {})
     except RemoteError as error:
-        from pinfold.daemon.inbox import RequestCancelledError
-
         if error.kind != RequestCancelledError.__name__:
             raise
         return False

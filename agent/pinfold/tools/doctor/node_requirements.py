@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 from pinfold.config.process_owner import is_root_process
 from pinfold.enforcement.affinities import AffinityReader
@@ -44,10 +43,9 @@ from pinfold.status.formats.problems import decode_problems, without_rejected_ed
 from pinfold.support.file_types import exists
 from pinfold.support.process.own_pod import hint_for_deployment
 from pinfold.tools.doctor.kubelet_dependents import find_dependent_programs
-
-if TYPE_CHECKING:
-    from pinfold.enforcement.cgroups.units import SystemdDetection
-    from pinfold.isolation.unit_settings import UnitSettings
+lazy from pinfold.enforcement.cgroups.units import SystemdDetection
+lazy from pinfold.explain.cpu_activity import read_threads
+lazy from pinfold.isolation.unit_settings import UnitSettings
 
 
 class Severity(StrEnum):
@@ -215,7 +213,6 @@ def sees_node_processes(root: Path) -> bool:
     names = map(read_process_name, list_processes(root / "proc"))
     if first_process in _INIT_NAMES or any(name.startswith(_NODE_DAEMONS) for name in names):
         return True
-    from pinfold.explain.cpu_activity import read_threads
 
     return any(thread.is_kernel for thread in read_threads(root).values())
 

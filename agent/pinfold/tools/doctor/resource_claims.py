@@ -13,15 +13,15 @@ from pinfold.pods.formats.resource_claims import decode_resource_slice
 from pinfold.reconcile.devices.claimed import index_slices
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 from pinfold.topology.machine import Machine
+lazy from pinfold.daemon.observe.claim_readers import SLICES, describe_read_error, is_api_absent
+lazy from pinfold.support.kube.client import HTTPClient
+lazy from pinfold.support.kube.paged_list import list_items
 
 
 def check_claimable_devices(config: Config, machine: Machine) -> Iterator[CheckResult]:
     """List the node's ResourceSlices as the agent does, and yield what they mean for pods with claims."""
     if not is_cluster_node(config):
         return
-    from pinfold.daemon.observe.claim_readers import SLICES, describe_read_error, is_api_absent
-    from pinfold.support.kube.client import HTTPClient
-    from pinfold.support.kube.paged_list import list_items
 
     name = node_name(config)
     try:

@@ -12,6 +12,7 @@ from pinfold.config.resolve.kubelet.advice import get_embedding_distribution
 from pinfold.errors import AgentError
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.tools.doctor.node_requirements import CheckResult, Severity
+lazy from pinfold.enforcement.runtime.cri import CRIClient
 
 # The chart's presets that have another socket than the default. A test compares them with its files/distributions.yaml.
 PRESET_SOCKETS = {
@@ -48,7 +49,6 @@ def _check_socket(endpoint: str, kubelet: Kubelet) -> CheckResult:
         return CheckResult("runtime", Severity.OK, "no runtime socket is configured or detected")
     theirs = _find_kubelet_socket(kubelet)
     is_other = bool(theirs) and os.path.realpath(theirs) != os.path.realpath(_normalize(endpoint))
-    from pinfold.enforcement.runtime.cri import CRIClient
 
     try:
         with closing(CRIClient(endpoint, timeout_seconds=3.0)) as client:

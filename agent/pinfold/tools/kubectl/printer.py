@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+lazy import yaml
+
 from pinfold.errors import BadInputError
 from pinfold.model.text.safe_text import visible
 from pinfold.support.display.table import Cell, table_lines
@@ -64,8 +66,6 @@ class Printer:
         elif self.output == "json":
             print_document(json.dumps(value, indent=4))
         elif self.output == "yaml":
-            import yaml
-
             print_document(yaml.dump(value, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False))
         else:
             print_document(_render_with_kubectl(value, self.output), end_line=False)

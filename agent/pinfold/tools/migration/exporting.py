@@ -6,7 +6,6 @@ Functions that take `report` call it with each line for the user.
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pinfold.checkpoints.direct_access import read_state, read_state_file
 from pinfold.checkpoints.formats.kubelet.handover import (
@@ -33,9 +32,10 @@ from pinfold.tools.migration.settings import (
     RequiredKubeletSettings,
     format_settings_inline,
 )
-
-if TYPE_CHECKING:
-    from pinfold.daemon.release_cleanup import CgroupAccess
+lazy from pinfold.daemon.enforce.host_isolation import restore_host
+lazy from pinfold.daemon.release_cleanup import CgroupAccess, connect_to_runtime, widen_stored_cpusets
+lazy from pinfold.enforcement.records.hold_record import MemoryHoldsError, lift_memory_holds
+lazy from pinfold.tools.installation.unpin import keep_inherited_cpus, reset_parent_cpusets
 
 type Report = Callable[[str], None]
 _GATES = "featureGates"
@@ -179,11 +179,6 @@ def reset_cgroups_for_kubelet(
 ) -> None:
     """Prepare the cgroups, and what systemd and the runtime have stored, for the kubelet's managers. Raises AgentError."""
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
-    from pinfold.daemon.enforce.host_isolation import restore_host
-    from pinfold.daemon.release_cleanup import CgroupAccess, connect_to_runtime, widen_stored_cpusets
-    from pinfold.enforcement.records.hold_record import MemoryHoldsError, lift_memory_holds
-    from pinfold.tools.installation.unpin import keep_inherited_cpus, reset_parent_cpusets
-
     access = access or CgroupAccess()
     host = restore_host(config, apply=apply_)
     for change in host.changes:

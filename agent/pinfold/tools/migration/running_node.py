@@ -29,6 +29,7 @@ from pinfold.model.versions import parse_minor_version
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.startup.kubelet_devices import kubelet_topology
 from pinfold.tools.migration.readmission import RunningNode
+lazy from pinfold.tools.installation.unpin import list_pods_with_cgroups
 
 _DEFAULT_ROOT = "var/lib/kubelet"  # the device manager uses this directory, whatever --root-dir says
 
@@ -36,8 +37,6 @@ _DEFAULT_ROOT = "var/lib/kubelet"  # the device manager uses this directory, wha
 def read_running_node(config: Config, state: State, kubelet: Kubelet, version: str) -> RunningNode:
     """Read the machine and the kubelet's checkpoints. Raises AgentError."""
     # Import lazily: this module loads the systemd and runtime clients, which no other checkpoint command needs.
-    from pinfold.tools.installation.unpin import list_pods_with_cgroups
-
     allocated: Mapping[str, PodAllocation] = {}
     with suppress(AgentError):  # a kubelet before 1.33 has no such file
         allocated = read_files({ALLOCATED_FILE: read_state_file(kubelet.directory / ALLOCATED_FILE)}).allocated

@@ -25,6 +25,7 @@ from pinfold.topology.sysfs.numa import (
     read_numa_nodes,
     read_total_memory,
 )
+lazy from pinfold.topology.sysfs.capture import open_sysroot
 
 HOTPLUG_RETRIES = 5
 
@@ -38,10 +39,6 @@ def read_topology(root: Path) -> Topology:
     anomalies are worked around and listed in `notes`.
     """
     if root.is_file():
-        from pinfold.topology.sysfs.capture import (
-            open_sysroot,  # an agent on a real machine does not load tarfile for this
-        )
-
         with open_sysroot(root) as directory:
             return read_topology(directory)
     notes: tuple[str, ...] = ()

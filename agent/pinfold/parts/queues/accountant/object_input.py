@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pinfold.errors import AgentError
 from pinfold.model.text.safe_text import visible
@@ -24,9 +23,7 @@ from pinfold.parts.queues.rules.options import Profile
 from pinfold.parts.queues.rules.tree import build
 from pinfold.parts.queues.simulator.completion import completed
 from pinfold.parts.queues.simulator.shards import part_of
-
-if TYPE_CHECKING:
-    from pinfold.config.schema import QueuesSection
+lazy from pinfold.config.schema import QueuesSection
 
 _NO_OBJECTS = ("README", "LICENSE", "OWNERS", "Makefile")  # prefixes of files that are never meant as objects
 _OBJECT_KEY = re.compile(rb'\b(kind|apiVersion)"?\s*:')

@@ -6,7 +6,6 @@ The gRPC messages have the same JSON form.
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.pod import Pod, ResourceRequirements
@@ -17,9 +16,7 @@ from pinfold.parts.queues.values import MAX_AMOUNT, RESOURCES, ResourceQuantitie
 from pinfold.pods.formats.pods import decode_pod
 from pinfold.policies.pods.validation import validate_containers_within_pod
 from pinfold.support.parsing.fields import Field, FieldError
-
-if TYPE_CHECKING:  # only an agent needs the resize policy
-    from pinfold.policies.resize.queue_check import LocalPod
+lazy from pinfold.policies.resize.queue_check import LocalPod
 
 MAX_BYTES = 4 * 1024 * 1024
 MAX_ROUNDS = 1000

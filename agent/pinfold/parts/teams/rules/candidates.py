@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
 
 from pinfold.model.eviction import StopEffect
 from pinfold.model.pod import Pod
@@ -13,10 +12,8 @@ from pinfold.parts.teams.rules.eviction_phases import hash_inputs
 from pinfold.parts.teams.rules.trial import Trial
 from pinfold.policies.pods.host_workloads import is_host_workload
 from pinfold.policies.pods.source_kinds import admitted_by_kubelet
-
-if TYPE_CHECKING:  # an agent with a separate accountant does not load these rules
-    from pinfold.parts.queues.host.gate import HostQueues
-    from pinfold.parts.queues.host.reclaim_rules import HostReclaimRules
+lazy from pinfold.parts.queues.host.gate import HostQueues
+lazy from pinfold.parts.queues.host.reclaim_rules import HostReclaimRules
 
 _NO_EFFECT = StopEffect()
 _MAX_REASONS = 4  # for pods that are no victims, in one message

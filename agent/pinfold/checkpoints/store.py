@@ -39,17 +39,19 @@ from pinfold.support.file_sizes import check_file_size
 from pinfold.support.file_types import is_dir
 
 _LOW_SPACE_BYTES = 8 << 20
-_ADVICE = {
-    errno.ENOSPC: "free up space on this file system; the agent retries automatically",
-    errno.EDQUOT: "raise the disk quota; the agent retries automatically",
-    errno.EROFS: "the file system is mounted read-only: check dmesg for the cause, then remount it read-write",
-    errno.ETIMEDOUT: "the disk is not responding: check dmesg; the change takes effect when the write completes",
-    errno.EIO: "the disk reports errors: check dmesg; the agent retries automatically",
-    errno.EACCES: "give the agent's user write permission on the state directory",
-    errno.EPERM: "give the agent's user write permission on the state directory",
-    errno.ENOENT: "recreate the state directory; the agent then saves its state there automatically",
-    errno.ENOTDIR: "state.directory must be a directory",
-}
+_ADVICE = frozendict(
+    {
+        errno.ENOSPC: "free up space on this file system; the agent retries automatically",
+        errno.EDQUOT: "raise the disk quota; the agent retries automatically",
+        errno.EROFS: "the file system is mounted read-only: check dmesg for the cause, then remount it read-write",
+        errno.ETIMEDOUT: "the disk is not responding: check dmesg; the change takes effect when the write completes",
+        errno.EIO: "the disk reports errors: check dmesg; the agent retries automatically",
+        errno.EACCES: "give the agent's user write permission on the state directory",
+        errno.EPERM: "give the agent's user write permission on the state directory",
+        errno.ENOENT: "recreate the state directory; the agent then saves its state there automatically",
+        errno.ENOTDIR: "state.directory must be a directory",
+    }
+)
 
 
 def _hint_for_os_error(error: OSError) -> str:

@@ -23,72 +23,76 @@ lazy from pinfold.support.version import version_text
 
 # Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help and
 # completion import no command.
-COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
-    "Getting started": {
-        "demo": ("declarations.demo", "Run a short demo; no root required."),
-        "run": ("declarations.run", "Run the agent in the foreground."),
-        "status": ("declarations.status", "Show the CPUs and memory allocated to each pod."),
-        "explain": ("declarations.explain", "Show where a pod would run, or why it is rejected."),
-        "pin": ("declarations.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
-        "doctor": ("declarations.doctor", "Diagnose this node, the configuration and the agent."),
-        "docs": ("declarations.docs", "Read the manual."),
-    },
-    "Inspecting the node": {
-        "topology": ("declarations.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
-        "podresources": ("declarations.podresources", "Query the PodResources API as a monitoring agent does."),
-        "occupancy": ("declarations.occupancy", "Show what pods occupy, including pending resizes."),
-    },
-    "Host workloads": {
-        "unpin": ("declarations.pin:unpin", "Undo `pinfold pin`."),
-        "exec": ("declarations.exec", "Run a command on the CPUs and memory of a container."),
-        "host-services": ("declarations.host_services", "Restrict the host's services to the reserved CPUs."),
-    },
-    "Managing the agent": {
-        "config": ("declarations.config", "Check, show or reload the configuration."),
-        "checkpoint": ("declarations.checkpoint", "Inspect, repair, import and export state files."),
-        "pause": ("declarations.pause", "Pause or resume exclusive allocations."),
-        "release": ("declarations.release", "Undo all CPU pinning until the agent is resumed."),
-        "uninstall": ("declarations.uninstall", "Remove pinfold and its changes from this host."),
-    },
-    "Troubleshooting": {
-        "gather": ("declarations.gather", "Collect a support bundle."),
-        "replay": ("declarations.replay", "Replay recorded decisions and compare the results."),
-    },
-    "Other commands": {
-        "completion": ("about:completion", "Print a shell completion script."),
-        "version": ("about:version", "Show the version and commit."),
-        "help": ("about:usage", "Show the help for a command."),
-    },
-    "Optional parts (alpha; off by default)": {
-        "queues": ("declarations.queues", "Show queue quotas, check resizes and simulate reclaim."),
-    },
-    "Run by the Helm chart": {
-        "scheduler-extender": (
-            "declarations.scheduler_extender",
-            "Let kube-scheduler choose nodes that can pin (alpha).",
-        ),
-        "device-plugin": ("declarations.device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
-        "cleanup": ("declarations.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
-    },
-}
-COMMANDS = {name: command for commands in COMMANDS_BY_TASK.values() for name, command in commands.items()}
+COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = frozendict(
+    {
+        "Getting started": {
+            "demo": ("declarations.demo", "Run a short demo; no root required."),
+            "run": ("declarations.run", "Run the agent in the foreground."),
+            "status": ("declarations.status", "Show the CPUs and memory allocated to each pod."),
+            "explain": ("declarations.explain", "Show where a pod would run, or why it is rejected."),
+            "pin": ("declarations.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
+            "doctor": ("declarations.doctor", "Diagnose this node, the configuration and the agent."),
+            "docs": ("declarations.docs", "Read the manual."),
+        },
+        "Inspecting the node": {
+            "topology": ("declarations.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
+            "podresources": ("declarations.podresources", "Query the PodResources API as a monitoring agent does."),
+            "occupancy": ("declarations.occupancy", "Show what pods occupy, including pending resizes."),
+        },
+        "Host workloads": {
+            "unpin": ("declarations.pin:unpin", "Undo `pinfold pin`."),
+            "exec": ("declarations.exec", "Run a command on the CPUs and memory of a container."),
+            "host-services": ("declarations.host_services", "Restrict the host's services to the reserved CPUs."),
+        },
+        "Managing the agent": {
+            "config": ("declarations.config", "Check, show or reload the configuration."),
+            "checkpoint": ("declarations.checkpoint", "Inspect, repair, import and export state files."),
+            "pause": ("declarations.pause", "Pause or resume exclusive allocations."),
+            "release": ("declarations.release", "Undo all CPU pinning until the agent is resumed."),
+            "uninstall": ("declarations.uninstall", "Remove pinfold and its changes from this host."),
+        },
+        "Troubleshooting": {
+            "gather": ("declarations.gather", "Collect a support bundle."),
+            "replay": ("declarations.replay", "Replay recorded decisions and compare the results."),
+        },
+        "Other commands": {
+            "completion": ("about:completion", "Print a shell completion script."),
+            "version": ("about:version", "Show the version and commit."),
+            "help": ("about:usage", "Show the help for a command."),
+        },
+        "Optional parts (alpha; off by default)": {
+            "queues": ("declarations.queues", "Show queue quotas, check resizes and simulate reclaim."),
+        },
+        "Run by the Helm chart": {
+            "scheduler-extender": (
+                "declarations.scheduler_extender",
+                "Let kube-scheduler choose nodes that can pin (alpha).",
+            ),
+            "device-plugin": ("declarations.device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
+            "cleanup": ("declarations.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
+        },
+    }
+)
+COMMANDS = frozendict({name: command for commands in COMMANDS_BY_TASK.values() for name, command in commands.items()})
 
 
 class LazyGroup(CommandGroup):
     """A command group that imports each subcommand on demand, to reduce startup time."""
 
-    synonyms: ClassVar[Mapping[str, str]] = {
-        **{name: f"checkpoint {name}" for name in ("repair", "import", "export")},
-        **{name: f"config {name}" for name in ("check", "reload")},
-        **dict.fromkeys(("resume", "unpause"), "pause --off"),
-        **dict.fromkeys(("get", "list", "ls", "pods", "ps"), "status"),
-        **dict.fromkeys(("describe", "why"), "explain"),
-        **dict.fromkeys(("tour", "try"), "docs try"),
-        "diagnose": "doctor",
-        "lint": "explain --lint",
-        "start": "run",
-        "validate": "config check",
-    }
+    synonyms: ClassVar[Mapping[str, str]] = frozendict(
+        {
+            **{name: f"checkpoint {name}" for name in ("repair", "import", "export")},
+            **{name: f"config {name}" for name in ("check", "reload")},
+            **dict.fromkeys(("resume", "unpause"), "pause --off"),
+            **dict.fromkeys(("get", "list", "ls", "pods", "ps"), "status"),
+            **dict.fromkeys(("describe", "why"), "explain"),
+            **dict.fromkeys(("tour", "try"), "docs try"),
+            "diagnose": "doctor",
+            "lint": "explain --lint",
+            "start": "run",
+            "validate": "config check",
+        }
+    )
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

@@ -18,21 +18,25 @@ lazy from pinfold.commands.cluster import Session, run_fit, run_nodes, run_pods,
 
 # The flags of `kubectl options` that are forwarded to kubectl: name -> (short name, help). Flags without help are
 # hidden.
-_KUBECTL_FLAGS = {
-    "kubeconfig": ("", "Path to the kubeconfig file.  [default: $KUBECONFIG, or ~/.kube/config]"),
-    "context": ("", "The kubeconfig context to use."),
-    "request-timeout": (
-        "",
-        "Timeout for each request, such as 10s. The other flags of `kubectl options` are also supported.",
-    ),
-    "server": ("-s", ""),
-    "v": ("-v", ""),
-    **dict.fromkeys(
-        ("as", "as-group", "as-uid", "as-user-extra", "cluster", "user", "token", "username", "password"), ("", "")
-    ),
-    **dict.fromkeys(("certificate-authority", "client-certificate", "client-key", "tls-server-name"), ("", "")),
-    **dict.fromkeys(("cache-dir", "kuberc", "vmodule", "log-flush-frequency", "profile", "profile-output"), ("", "")),
-}
+_KUBECTL_FLAGS = frozendict(
+    {
+        "kubeconfig": ("", "Path to the kubeconfig file.  [default: $KUBECONFIG, or ~/.kube/config]"),
+        "context": ("", "The kubeconfig context to use."),
+        "request-timeout": (
+            "",
+            "Timeout for each request, such as 10s. The other flags of `kubectl options` are also supported.",
+        ),
+        "server": ("-s", ""),
+        "v": ("-v", ""),
+        **dict.fromkeys(
+            ("as", "as-group", "as-uid", "as-user-extra", "cluster", "user", "token", "username", "password"), ("", "")
+        ),
+        **dict.fromkeys(("certificate-authority", "client-certificate", "client-key", "tls-server-name"), ("", "")),
+        **dict.fromkeys(
+            ("cache-dir", "kuberc", "vmodule", "log-flush-frequency", "profile", "profile-output"), ("", "")
+        ),
+    }
+)
 _KUBECTL_SWITCHES = ("insecure-skip-tls-verify", "disable-compression", "match-server-version", "warnings-as-errors")
 
 

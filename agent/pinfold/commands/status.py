@@ -77,8 +77,8 @@ _NAME_COLUMNS = ("POD", "CONTAINER")
 # the columns that a narrow terminal can omit, least important first
 _DISPENSABLE_COLUMNS = ("QOS", "AGE", "MEMORY", "CORES", "INTERFERENCE", "KERNEL", "KIND", "STATUS", "CONTAINER")
 _KERNEL_MARKS = ("notApplied", "unverified")  # pod-level problems that the KERNEL column already shows per container
-_OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
-_LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
+_OUTCOME_TONES = frozendict({"applied": Tone.GOOD, "not applied": Tone.BAD})
+_LEVEL_TONES = frozendict(quiet=Tone.GOOD, disturbed=Tone.BAD)
 
 
 def run_status(

@@ -341,23 +341,24 @@ def _format_error_key(error_details: ErrorDetails) -> str:
 
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")
 _ERRORS_WITHOUT_VALUE = ("extra_forbidden", "missing")
-_EXPECTED_TYPES = {
-    "string_type": "expected a string",
-    "int_type": "expected an integer",
-    "float_type": "expected a number",
-    "bool_type": "expected true or false",
-    "list_type": "expected a list",
-    "model_type": "expected a mapping (KEY: VALUE)",
-    "dict_type": "expected a mapping (KEY: VALUE)",
-}
-_QUOTING = {
-    "string_type": "; put the value in quotes",
-    "int_type": ", without quotes",
-    "float_type": ", without quotes",
-    "bool_type": ", without quotes",
-}
-_MESSAGES = {name: text + _QUOTING.get(name, "") for name, text in _EXPECTED_TYPES.items()}
-_MESSAGES["extra_forbidden"] = "unknown key"
+_EXPECTED_TYPES = frozendict(
+    string_type="expected a string",
+    int_type="expected an integer",
+    float_type="expected a number",
+    bool_type="expected true or false",
+    list_type="expected a list",
+    model_type="expected a mapping (KEY: VALUE)",
+    dict_type="expected a mapping (KEY: VALUE)",
+)
+_QUOTING = frozendict(
+    string_type="; put the value in quotes",
+    int_type=", without quotes",
+    float_type=", without quotes",
+    bool_type=", without quotes",
+)
+_MESSAGES = frozendict(
+    {name: text + _QUOTING.get(name, "") for name, text in _EXPECTED_TYPES.items()}, extra_forbidden="unknown key"
+)
 
 
 def _format_value_as_written(value: object, origin: str) -> str:

@@ -15,12 +15,14 @@ from pinfold.model.cpuset import MAX_CPUS, CPUSet
 
 FILE_NAME = "50-pinfold.conf"
 MARK = "# Written by `pinfold host-services --apply`, taken back by `pinfold host-services --remove`."
-HOST_UNITS: Mapping[str, str] = {
-    "system.slice": "Slice",
-    "user.slice": "Slice",
-    "machine.slice": "Slice",
-    "init.scope": "Scope",
-}
+HOST_UNITS: Mapping[str, str] = frozendict(
+    {
+        "system.slice": "Slice",
+        "user.slice": "Slice",
+        "machine.slice": "Slice",
+        "init.scope": "Scope",
+    }
+)
 _RUNTIMES = ("containerd.service", "crio.service", "docker.service")
 _EVERY_CPU = f"0-{MAX_CPUS - 1}"
 

@@ -81,7 +81,7 @@ _POD_CGROUPFS = re.compile(r"pod([A-Za-z0-9][A-Za-z0-9._-]{0,127})", re.ASCII)
 _POD_SYSTEMD = re.compile(r"[A-Za-z0-9._-]+-pod([A-Za-z0-9][A-Za-z0-9._]{0,127})\.slice", re.ASCII)
 _RUNTIME_PREFIXES = ("cri-containerd-", "", "crio-", "docker-")
 _CONTAINER_PART = re.compile(rf"(?:{'|'.join(_RUNTIME_PREFIXES)})([0-9a-f]{{64}})(?:\.scope)?", re.ASCII)
-_QOS_PARTS = {"burstable": QOSClass.BURSTABLE, "besteffort": QOSClass.BEST_EFFORT}
+_QOS_PARTS = frozendict(burstable=QOSClass.BURSTABLE, besteffort=QOSClass.BEST_EFFORT)
 
 
 def checked_uid(uid: str) -> str:

@@ -12,7 +12,7 @@ NO_LIMIT = -1  # no quota or memory limit: -1 in v1 files, "max" in v2 files
 CFS_PERIOD_US = 100_000
 MIN_QUOTA_US = 1_000  # the kernel's minimum
 MIN_SHARES, MAX_SHARES = 2, 262_144
-_DEFAULT_SHARES = {1: 1024, 2: 2598}  # by cgroup version; 2598 converts to the default weight, 100
+_DEFAULT_SHARES = frozendict({1: 1024, 2: 2598})  # by cgroup version; 2598 converts to the default weight, 100
 
 
 def shares_of(cpu_millis: int) -> int:

@@ -21,8 +21,8 @@ MAX_BINARY = 2**63 - 1  # Go's cap for amounts with a binary suffix
 
 _NANO_DIGITS = 9
 _SCALES = ("n", "u", "m", "", "k", "M", "G", "T", "P", "E")  # 10^-9, 10^-6, ... 10^18
-_DECIMAL = {suffix: 3 * index - _NANO_DIGITS for index, suffix in enumerate(_SCALES)}
-_BINARY = {suffix: 10 * (index + 1) for index, suffix in enumerate(("Ki", "Mi", "Gi", "Ti", "Pi", "Ei"))}
+_DECIMAL = frozendict({suffix: 3 * index - _NANO_DIGITS for index, suffix in enumerate(_SCALES)})
+_BINARY = frozendict({suffix: 10 * (index + 1) for index, suffix in enumerate(("Ki", "Mi", "Gi", "Ti", "Pi", "Ei"))})
 _BINARY_SUFFIXES = ("", *_BINARY)
 _TEXT = re.compile(r"([+-]?)([0-9]*)(?:\.([0-9]*))?([eE][+-]?[0-9]+|[numkMGTPE]|[KMGTPE]i|)")
 _LONG_INTEGER = re.compile(r"-?[1-9][0-9]{60,}(e-?[0-9]|e[0-9]+|[numkMGTPE]|)")  # as the API server writes it

@@ -29,20 +29,24 @@ class CPUOption(NamedTuple):
     is_stable: bool = False  # it needs no beta gate either
 
 
-CPU_OPTIONS: Mapping[str, CPUOption] = {
-    FULL_PCPUS_ONLY: CPUOption("full_pcpus_only", 22, 22, is_stable=True),
-    DISTRIBUTE_ACROSS_NUMA: CPUOption("distribute_across_numa", 23, 33),
-    DISTRIBUTE_ACROSS_CORES: CPUOption("distribute_across_cores", 31),
-    ALIGN_BY_SOCKET: CPUOption("align_by_socket", 25),
-    STRICT_RESERVATION: CPUOption("strict_reservation", 32, 33, is_stable=True),
-    PREFER_UNCORE: CPUOption("prefer_uncore", 32, 34, is_stable=True),
-}
+CPU_OPTIONS: Mapping[str, CPUOption] = frozendict(
+    {
+        FULL_PCPUS_ONLY: CPUOption("full_pcpus_only", 22, 22, is_stable=True),
+        DISTRIBUTE_ACROSS_NUMA: CPUOption("distribute_across_numa", 23, 33),
+        DISTRIBUTE_ACROSS_CORES: CPUOption("distribute_across_cores", 31),
+        ALIGN_BY_SOCKET: CPUOption("align_by_socket", 25),
+        STRICT_RESERVATION: CPUOption("strict_reservation", 32, 33, is_stable=True),
+        PREFER_UNCORE: CPUOption("prefer_uncore", 32, 34, is_stable=True),
+    }
+)
 # the `since` and `beta_since` of the CPU manager's and the topology manager's options
-OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = {
-    **{name: (each.since, each.beta_since) for name, each in CPU_OPTIONS.items()},
-    "prefer-closest-numa-nodes": (26, 28),
-    "max-allowable-numa-nodes": (31, 31),
-}
+OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = frozendict(
+    {
+        **{name: (each.since, each.beta_since) for name, each in CPU_OPTIONS.items()},
+        "prefer-closest-numa-nodes": (26, 28),
+        "max-allowable-numa-nodes": (31, 31),
+    }
+)
 NEWER_OPTIONS = (
     "numa-allocation-strategy",
     "numa-score-weights",

@@ -55,8 +55,10 @@ _MAX_NAME = 255
 _OTHER_TYPES = (".socket", ".timer", ".target", ".slice", ".mount", ".automount", ".path", ".swap", ".device")
 _TRIGGERS = (".socket", ".timer", ".path")
 _OWN_PLACEMENT = ("CPUAffinity", "AllowedCPUs", "AllowedMemoryNodes", "NUMAMask")
-_ENGINE_SLICES = {"system.slice": "Docker or systemd-run", "machine.slice": "Podman, libvirt or systemd-nspawn"}
-_REALTIME_POLICIES = {os.SCHED_FIFO: "fifo", os.SCHED_RR: "rr"}
+_ENGINE_SLICES = frozendict(
+    {"system.slice": "Docker or systemd-run", "machine.slice": "Podman, libvirt or systemd-nspawn"}
+)
+_REALTIME_POLICIES = frozendict({os.SCHED_FIFO: "fifo", os.SCHED_RR: "rr"})
 _LISTED_INSTANCES = 3
 _MIB = 1 << 20
 _HUGE_MAPPING = re.compile(r"^(\w+) .* file=(\S+) huge( .*) kernelpagesize_kB=(\d+)$", re.MULTILINE)  # numa(7)

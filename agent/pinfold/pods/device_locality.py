@@ -18,7 +18,7 @@ from pinfold.topology.sysfs.numa import NODE_DIR
 lazy from pinfold.pods.desired import DesiredPod
 
 NET, BLOCK, PCI = "sys/class/net", "sys/class/block", "sys/bus/pci/devices"
-_DIRECTORIES = {"network": NET, "gpu": PCI, "nvme": BLOCK}
+_DIRECTORIES = frozendict(network=NET, gpu=PCI, nvme=BLOCK)
 _NVME_DRIVE = re.compile(r"nvme\d+n\d+")
 _SHORT_ADDRESS = re.compile(r"[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")  # as lspci prints it, without the domain 0000
 _ADDRESS = re.compile(rf"(?:(?P<domain>[0-9a-f]{{4,8}}):)?(?P<rest>{_SHORT_ADDRESS.pattern})")

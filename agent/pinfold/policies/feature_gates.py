@@ -21,19 +21,19 @@ from dataclasses import dataclass, fields
 from pinfold.errors import BadInputError
 from pinfold.model.versions import is_version_at_least
 
-_NAMES: Mapping[str, str] = {
-    "pod_level_resources": "PodLevelResources",
-    "pod_level_resource_managers": "PodLevelResourceManagers",
-    "pod_level_resources_fix_defaulting": "PodLevelResourcesFixDefaulting",
-    "pod_level_resources_fix_qos_class": "PodLevelResourcesFixKubeletQOSClass",
-    "cpu_manager_policy_alpha_options": "CPUManagerPolicyAlphaOptions",
-    "cpu_manager_policy_beta_options": "CPUManagerPolicyBetaOptions",
-    "disable_cpu_quota_with_exclusive_cpus": "DisableCPUQuotaWithExclusiveCPUs",
-    "in_place_pod_vertical_scaling": "InPlacePodVerticalScaling",
-    "in_place_pod_level_resources_vertical_scaling": "InPlacePodLevelResourcesVerticalScaling",
-    "in_place_pod_vertical_scaling_exclusive_cpus": "InPlacePodVerticalScalingExclusiveCPUs",
-    "in_place_pod_vertical_scaling_exclusive_memory": "InPlacePodVerticalScalingExclusiveMemory",
-}
+_NAMES: Mapping[str, str] = frozendict(
+    pod_level_resources="PodLevelResources",
+    pod_level_resource_managers="PodLevelResourceManagers",
+    pod_level_resources_fix_defaulting="PodLevelResourcesFixDefaulting",
+    pod_level_resources_fix_qos_class="PodLevelResourcesFixKubeletQOSClass",
+    cpu_manager_policy_alpha_options="CPUManagerPolicyAlphaOptions",
+    cpu_manager_policy_beta_options="CPUManagerPolicyBetaOptions",
+    disable_cpu_quota_with_exclusive_cpus="DisableCPUQuotaWithExclusiveCPUs",
+    in_place_pod_vertical_scaling="InPlacePodVerticalScaling",
+    in_place_pod_level_resources_vertical_scaling="InPlacePodLevelResourcesVerticalScaling",
+    in_place_pod_vertical_scaling_exclusive_cpus="InPlacePodVerticalScalingExclusiveCPUs",
+    in_place_pod_vertical_scaling_exclusive_memory="InPlacePodVerticalScalingExclusiveMemory",
+)
 
 
 _MANAGERS = _NAMES["pod_level_resource_managers"]

@@ -33,12 +33,14 @@ from pinfold.policies.topologymanager.hints import Hint
 RESIZE_PREFIX = "the kubelet resized the pod, but its allocation does not match the new size: "
 SIZE_REASONS = (*RESIZE_REASONS, *SHORTAGE_REASONS)
 _COMPLETION = "the pod gets the rest when there is room; see also `pinfold checkpoint repair --plan`"
-_REMEDIES = {
-    Reason.HARDWARE_GONE: "the agent replaces the allocation as soon as there is room",
-    Reason.CPUS_MISSING: _COMPLETION,
-    Reason.MEMORY_SHORTENED: _COMPLETION,
-    Reason.MISALIGNED: "`pinfold checkpoint repair --apply` aligns it once there is room",
-}
+_REMEDIES = frozendict(
+    {
+        Reason.HARDWARE_GONE: "the agent replaces the allocation as soon as there is room",
+        Reason.CPUS_MISSING: _COMPLETION,
+        Reason.MEMORY_SHORTENED: _COMPLETION,
+        Reason.MISALIGNED: "`pinfold checkpoint repair --apply` aligns it once there is room",
+    }
+)
 
 
 def with_mark(

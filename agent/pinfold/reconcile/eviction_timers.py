@@ -21,16 +21,20 @@ from pinfold.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from pinfold.reconcile.devices.assigned import DEVICES_AWAITED
 from pinfold.reconcile.observation import Observation
 
-_EXEMPT_OWNERS = {
-    "": "the pod has no controller to recreate it",
-    "DaemonSet": "a DaemonSet would recreate the pod on this node",
-    "Node": "the pod is a static pod",
-}
-_EXEMPT_REASONS = {
-    INVALID_POD: "the pod spec is invalid on every node",
-    PAUSED: "the agent was paused",
-    DEVICES_AWAITED: "the pod is waiting for its devices",
-}
+_EXEMPT_OWNERS = frozendict(
+    {
+        "": "the pod has no controller to recreate it",
+        "DaemonSet": "a DaemonSet would recreate the pod on this node",
+        "Node": "the pod is a static pod",
+    }
+)
+_EXEMPT_REASONS = frozendict(
+    {
+        INVALID_POD: "the pod spec is invalid on every node",
+        PAUSED: "the agent was paused",
+        DEVICES_AWAITED: "the pod is waiting for its devices",
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)

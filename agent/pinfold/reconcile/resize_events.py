@@ -11,15 +11,19 @@ from pinfold.policies.resize.state import same_sizes
 from pinfold.reconcile.observation import Decision, DecisionKind
 
 # the Event reason for each state of a pending resize
-WAITING: Mapping[ResizeState, str] = {
-    ResizeState.DEFERRED: "ResizeDeferred",
-    ResizeState.INFEASIBLE: "ResizeInfeasible",
-}
+WAITING: Mapping[ResizeState, str] = frozendict(
+    {
+        ResizeState.DEFERRED: "ResizeDeferred",
+        ResizeState.INFEASIBLE: "ResizeInfeasible",
+    }
+)
 
-_WAITING_DECISIONS = {
-    ResizeState.DEFERRED: DecisionKind.RESIZE_DEFERRED,
-    ResizeState.INFEASIBLE: DecisionKind.RESIZE_INFEASIBLE,
-}
+_WAITING_DECISIONS = frozendict(
+    {
+        ResizeState.DEFERRED: DecisionKind.RESIZE_DEFERRED,
+        ResizeState.INFEASIBLE: DecisionKind.RESIZE_INFEASIBLE,
+    }
+)
 
 
 def started(pod: Pod, generation: int) -> str:

@@ -13,7 +13,7 @@ from pinfold.policies.resize.state import same_sizes
 
 MISSING_SECONDS = 20.0
 MISSING_ANSWERS = 3
-_NO_PODS: Mapping[str, Pod] = {}
+_NO_PODS: Mapping[str, Pod] = frozendict()
 
 
 def ending(

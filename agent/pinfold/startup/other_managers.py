@@ -37,21 +37,23 @@ class ConflictingProgram:
 
 _RUN_ONLY_ONE_HINT = "run either this program or pinfold, not both"
 # by process name, which the kernel truncates to 15 characters
-PINNING_PROGRAMS = {
-    "koordlet": (
-        "allocates the same CPUs to pods, because the kubelet's CPU Manager policy is none",
-        "disable its CPUSetAllocator runtime hook, or run either koordlet or pinfold",
-    ),
-    "nri-resource-po": (
-        "allocates the same CPUs to containers",
-        _RUN_ONLY_ONE_HINT,
-    ),  # nri-resource-policy-balloons and similar plugins
-    "dracpu": (  # dra-driver-cpu
-        "pins the containers that have a CPU claim, and pinfold moves them back to the shared pool",
-        _RUN_ONLY_ONE_HINT,
-    ),
-    "cri-resmgr": ("allocates the same CPUs to containers", _RUN_ONLY_ONE_HINT),
-}
+PINNING_PROGRAMS = frozendict(
+    {
+        "koordlet": (
+            "allocates the same CPUs to pods, because the kubelet's CPU Manager policy is none",
+            "disable its CPUSetAllocator runtime hook, or run either koordlet or pinfold",
+        ),
+        "nri-resource-po": (
+            "allocates the same CPUs to containers",
+            _RUN_ONLY_ONE_HINT,
+        ),  # nri-resource-policy-balloons and similar plugins
+        "dracpu": (  # dra-driver-cpu
+            "pins the containers that have a CPU claim, and pinfold moves them back to the shared pool",
+            _RUN_ONLY_ONE_HINT,
+        ),
+        "cri-resmgr": ("allocates the same CPUs to containers", _RUN_ONLY_ONE_HINT),
+    }
+)
 _SECOND_AGENT = (
     "is a second pinfold agent that also writes this node's cgroups",
     "stop one of the two agents; for example, do not run both the systemd service and the DaemonSet",

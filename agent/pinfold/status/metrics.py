@@ -287,11 +287,11 @@ def _allocation_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     )
 
 
-_INTERFERENCE_HELP = {
-    "lost": "Time during which a container or pod was runnable while other tasks ran on its exclusive CPUs.",
-    "others": "CPU time that other tasks and interrupts used on exclusive CPUs, summed over the CPUs.",
-    "steal": "CPU time that the hypervisor took from exclusive CPUs, summed over the CPUs.",
-}
+_INTERFERENCE_HELP = frozendict(
+    lost="Time during which a container or pod was runnable while other tasks ran on its exclusive CPUs.",
+    others="CPU time that other tasks and interrupts used on exclusive CPUs, summed over the CPUs.",
+    steal="CPU time that the hypervisor took from exclusive CPUs, summed over the CPUs.",
+)
 
 
 def _interference_metrics(snapshot: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:

@@ -12,8 +12,8 @@ from itertools import product
 
 OTHER = "Other"  # the kubelet's label value for any reason that it does not list
 
-_ALIGNMENT = {"scope": ("container", "pod"), "boundary": ("physical_cpu", "numa_node", "uncore_cache")}
-_SOURCE = {"resource_name": ("cpu", "memory"), "source": ("node", "pod")}
+_ALIGNMENT = frozendict(scope=("container", "pod"), boundary=("physical_cpu", "numa_node", "uncore_cache"))
+_SOURCE = frozendict(resource_name=("cpu", "memory"), source=("node", "pod"))
 _KUBELET_REASONS = (
     "TopologyAffinityError",
     "UnexpectedAdmissionError",
@@ -38,13 +38,13 @@ _INFEASIBLE = (
     OTHER,
 )
 _RETRY = ("pod_resized", "pod_updated", "pods_added", "pods_removed", "pod_terminated", "periodic_retry")
-_RESIZE = {
-    "resource": ("cpu", "memory"),
-    "requirement": ("limits", "requests"),
-    "operation": ("add", "remove", "increase", "decrease"),
-}
+_RESIZE = frozendict(
+    resource=("cpu", "memory"),
+    requirement=("limits", "requests"),
+    operation=("add", "remove", "increase", "decrease"),
+)
 _RESIZE_MS = (10, 50, 100, 500, 1000, 2000, 5000, 10000, 20000, 30000, 60000, 120000, 300000, 600000)
-_TARGET = {"target": ("spool", "kubernetes", "queues", "accountant")}
+_TARGET = frozendict(target=("spool", "kubernetes", "queues", "accountant"))
 _ADMISSION_MS = tuple(0.05 * 2**n for n in range(15))
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
 

@@ -19,8 +19,8 @@ STDERR = 2  # the file descriptor
 ERROR_PREFIX = "<3>"  # sd-daemon(3): the priority of a line, for the journal
 _DROPPED = "log lines dropped: their reader had stopped"
 _LOST = "log lines lost: they could not be written"
-_TONES = {logging.WARNING: Tone.WARNING, logging.ERROR: Tone.BAD, logging.CRITICAL: Tone.BAD}
-_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
+_TONES = frozendict({logging.WARNING: Tone.WARNING, logging.ERROR: Tone.BAD, logging.CRITICAL: Tone.BAD})
+_PRIORITIES = frozendict({logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2})
 
 
 class ForPrograms(NamedTuple):

@@ -5,28 +5,30 @@ hatch_build.py runs this file to assemble the installed manual, so the file impo
 
 from pathlib import Path
 
-DATA_FORMATS = {".json": "JSON", ".yaml": "YAML", ".proto": "Protocol Buffers", ".py": "Python"}
+DATA_FORMATS = frozendict({".json": "JSON", ".yaml": "YAML", ".proto": "Protocol Buffers", ".py": "Python"})
 ATTACHMENT_SECTION = "files"
 # The files outside docs/ that are installed with the manual: their names there, and their paths in the repository.
 # release/deb.py and examples/kubernetes/Containerfile must copy these paths.
-ATTACHMENTS = {
-    "changelog.md": "CHANGELOG.md",
-    "checkpoint-formats.md": "checkpoints/FORMATS.md",
-    "scylladb-tuning.md": "examples/kubernetes/scylladb-tuning.md",
-    "vulnerabilities.md": "SECURITY.md",
-    "cluster.yaml": "examples/queues/cluster.yaml",
-    "noderesourcetopology-crd.yaml": "examples/kubernetes/noderesourcetopology-crd.yaml",
-    "pod-level.yaml": "examples/pod-level/pods.yaml",
-    "values.yaml": "charts/pinfold/values.yaml",
-    "values-autoscaler.yaml": "charts/pinfold/values-autoscaler.yaml",
-    "values-two-sockets.yaml": "charts/pinfold/values-two-sockets.yaml",
-    "follow.py": "examples/occupancy/follow.py",
-    "is_pinned.py": "examples/occupancy/is_pinned.py",
-    "room.py": "examples/occupancy/room.py",
-    "node_v1.proto": "agent/pinfold/proto/node_v1.proto",
-    "podresources_v1.proto": "agent/pinfold/proto/podresources_v1.proto",
-    "queues_v1.proto": "agent/pinfold/proto/queues_v1.proto",
-}
+ATTACHMENTS = frozendict(
+    {
+        "changelog.md": "CHANGELOG.md",
+        "checkpoint-formats.md": "checkpoints/FORMATS.md",
+        "scylladb-tuning.md": "examples/kubernetes/scylladb-tuning.md",
+        "vulnerabilities.md": "SECURITY.md",
+        "cluster.yaml": "examples/queues/cluster.yaml",
+        "noderesourcetopology-crd.yaml": "examples/kubernetes/noderesourcetopology-crd.yaml",
+        "pod-level.yaml": "examples/pod-level/pods.yaml",
+        "values.yaml": "charts/pinfold/values.yaml",
+        "values-autoscaler.yaml": "charts/pinfold/values-autoscaler.yaml",
+        "values-two-sockets.yaml": "charts/pinfold/values-two-sockets.yaml",
+        "follow.py": "examples/occupancy/follow.py",
+        "is_pinned.py": "examples/occupancy/is_pinned.py",
+        "room.py": "examples/occupancy/room.py",
+        "node_v1.proto": "agent/pinfold/proto/node_v1.proto",
+        "podresources_v1.proto": "agent/pinfold/proto/podresources_v1.proto",
+        "queues_v1.proto": "agent/pinfold/proto/queues_v1.proto",
+    }
+)
 
 
 def find_pages(directory: Path) -> dict[str, Path]:

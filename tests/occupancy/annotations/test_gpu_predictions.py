@@ -73,6 +73,9 @@ class History:
             has_tokens=kubelet != "none" and random.random() < 0.6,
             kubelet_policy=kubelet,
             kubelet_scope=scope,
+            pods={},
+            tokens={},
+            claims={},
         )
         self.worker = Worker(self.managers, in_pod=False, devices=devices)
         ample = capacity(f"cpu=999 memory=999Gi {GPU}=999 {CPU_TOKENS}=999")  # the scheduler checks the totals

@@ -253,12 +253,14 @@ def migrate_record_to_schema_4(record: Field) -> None:
             migrate_facts(version.value, is_from_kubelet=is_from_kubelet)
 
 
-_MIGRATIONS: Mapping[int, Callable[[object], None]] = {
-    1: _migrate_to_schema_2,
-    2: _migrate_to_schema_3,
-    3: _migrate_to_schema_4,
-    4: lambda payload: None,  # `starts` is optional, and the next reconciliation records the present CPUs
-}
+_MIGRATIONS: Mapping[int, Callable[[object], None]] = frozendict(
+    {
+        1: _migrate_to_schema_2,
+        2: _migrate_to_schema_3,
+        3: _migrate_to_schema_4,
+        4: lambda payload: None,  # `starts` is optional, and the next reconciliation records the present CPUs
+    }
+)
 
 
 def _decode_known_fields(payload: object) -> State | None:

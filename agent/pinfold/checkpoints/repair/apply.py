@@ -44,13 +44,15 @@ from pinfold.policies.marks import with_mark
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.start_cpus import describe_displacement, list_displaced
 
-_LOSS_REASONS = {
-    RepairRule.CPUS_LOST: Reason.CPUS_OFFLINE,
-    RepairRule.TWO_OWNERS: Reason.CPUS_SHARED,
-    RepairRule.RESERVED_HELD: Reason.CPUS_RESERVED,
-    RepairRule.NUMA_NODE_GONE: Reason.NUMA_NODE_GONE,
-    RepairRule.MEMORY_SHORT: Reason.MEMORY_MISSING,
-}
+_LOSS_REASONS = frozendict(
+    {
+        RepairRule.CPUS_LOST: Reason.CPUS_OFFLINE,
+        RepairRule.TWO_OWNERS: Reason.CPUS_SHARED,
+        RepairRule.RESERVED_HELD: Reason.CPUS_RESERVED,
+        RepairRule.NUMA_NODE_GONE: Reason.NUMA_NODE_GONE,
+        RepairRule.MEMORY_SHORT: Reason.MEMORY_MISSING,
+    }
+)
 
 
 def find_losses(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], tolerance_bytes: int) -> Losses:

@@ -15,7 +15,7 @@ class CommandGroup(click.Group):
     click's own suggestions omit commands that are imported on demand, and names of which only the start was typed.
     """
 
-    synonyms: ClassVar[Mapping[str, str]] = {}  # a word that users may try -> the arguments to suggest
+    synonyms: ClassVar[Mapping[str, str]] = frozendict()  # a word that users may try -> the arguments to suggest
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -18,15 +18,17 @@ _PACKAGE = Path(__file__).resolve().parents[2]
 _FIRST_PAGE = "try"
 _FIRST_PAGE_SYNONYMS = ("tour", "tutorial", "quickstart", "getting-started", "start", "intro")
 # The headings of the list, by directory.
-_SECTIONS = {
-    "start": "Start here",
-    "": "Overview",
-    "guides": "Guides",
-    "reference": "Reference",
-    "monitoring": "Monitoring",
-    ATTACHMENT_SECTION: "Files",
-    "optional": "Optional parts (alpha; off by default)",
-}
+_SECTIONS = frozendict(
+    {
+        "start": "Start here",
+        "": "Overview",
+        "guides": "Guides",
+        "reference": "Reference",
+        "monitoring": "Monitoring",
+        ATTACHMENT_SECTION: "Files",
+        "optional": "Optional parts (alpha; off by default)",
+    }
+)
 
 
 def find_manual_directory() -> Path:

@@ -280,11 +280,11 @@ def _with_queue_context(
     return decorate
 
 
-_SETTABLE = {  # parameter name -> QueueOptions field
-    "k_value": "k_value",
-    "saturation_multiplier": "saturation_multiplier",
-    "in_quota_priority": "queue_priority_in_quota_reclaim",
-}
+_SETTABLE = frozendict(  # parameter name -> QueueOptions field
+    k_value="k_value",
+    saturation_multiplier="saturation_multiplier",
+    in_quota_priority="queue_priority_in_quota_reclaim",
+)
 
 
 def _is_set_on_command_line(name: str) -> bool:

@@ -11,7 +11,7 @@ from pinfold.config.kubelet.units import path_exists, read_text
 from pinfold.config.yaml_file import ConfigError, read_yaml
 
 # k3s copies the paths in `config` and `config-dir` into its own drop-in directory under these names
-_RANCHER_COPIES = {"config": "10-cli-config.conf", "config-dir": "20-cli-config-dir"}
+_RANCHER_COPIES = frozendict({"config": "10-cli-config.conf", "config-dir": "20-cli-config-dir"})
 _KUBELET_ARG = "kubelet-arg"
 
 

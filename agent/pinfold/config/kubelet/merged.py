@@ -25,19 +25,23 @@ from pinfold.model.versions import NEWER_OPTIONS, OPTION_VERSIONS
 from pinfold.support.file_types import is_dir
 
 # The kubelet's defaults, used if its file has no evictionHard or sets mergeDefaultEvictionSettings: true
-DEFAULT_EVICTION_HARD = {
-    "memory.available": "100Mi",
-    "nodefs.available": "10%",
-    "nodefs.inodesFree": "5%",
-    "imagefs.available": "15%",
-    "imagefs.inodesFree": "5%",
-}
+DEFAULT_EVICTION_HARD = frozendict(
+    {
+        "memory.available": "100Mi",
+        "nodefs.available": "10%",
+        "nodefs.inodesFree": "5%",
+        "imagefs.available": "15%",
+        "imagefs.inodesFree": "5%",
+    }
+)
 FLAG = "the kubelet's "  # prefix of the origin of a value that comes from a flag
 CONFIGZ = f"{FLAG}/configz"
-_WRONG_FILE_HINTS = {  # maps a key that identifies another kind of file to the hint for that file
-    "kubeletconfig": "this is a /configz response: extract the settings with `jq .kubeletconfig`",
-    "kubelet-arg": "this is a k3s or RKE2 configuration, which pinfold detects automatically: remove kubeletConfig",
-}
+_WRONG_FILE_HINTS = frozendict(
+    {  # maps a key that identifies another kind of file to the hint for that file
+        "kubeletconfig": "this is a /configz response: extract the settings with `jq .kubeletconfig`",
+        "kubelet-arg": "this is a k3s or RKE2 configuration, which pinfold detects automatically: remove kubeletConfig",
+    }
+)
 type _Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the origin of each dotted key
 
 

@@ -20,7 +20,7 @@ from pinfold.config.process_owner import is_root_process
 from pinfold.config.yaml_file import ConfigError
 
 _KUBELET = "kubelet"
-_EMBEDDING_PROCESSES = {name: each for each in DISTRIBUTIONS for name in each.processes}
+_EMBEDDING_PROCESSES = frozendict({name: each for each in DISTRIBUTIONS for name in each.processes})
 _NESTED_PID_NAMESPACE = re.compile(r"^NSpid:\s+\d+(\s+\d+)?", re.M)
 
 

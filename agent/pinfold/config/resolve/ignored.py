@@ -51,17 +51,17 @@ _FILE_SYSTEM_SIGNALS = (
     f"{name}fs.{what}" for name in ("node", "image", "container") for what in ("available", "inodesFree")
 )
 MEMORY_TYPES = MapKeys("memory type", ("memory",), has_hugepages=True)
-POLICY_OPTIONS = {
-    "cpuManagerPolicyOptions": MapKeys("option", tuple(CPU_OPTIONS)),
-    "topologyManagerPolicyOptions": MapKeys("option", OPTION_NAMES),
-}
-RESERVATIONS = {
-    "systemReserved": _RESERVED,
-    "kubeReserved": _RESERVED,
-    "evictionHard": MapKeys(
+POLICY_OPTIONS = frozendict(
+    cpuManagerPolicyOptions=MapKeys("option", tuple(CPU_OPTIONS)),
+    topologyManagerPolicyOptions=MapKeys("option", OPTION_NAMES),
+)
+RESERVATIONS = frozendict(
+    systemReserved=_RESERVED,
+    kubeReserved=_RESERVED,
+    evictionHard=MapKeys(
         "eviction signal", ("memory.available", "allocatableMemory.available", *_FILE_SYSTEM_SIGNALS, "pid.available")
     ),
-}
+)
 
 
 def find_ignored_settings(loaded: LoadedConfig) -> tuple[Problem, ...]:

@@ -28,20 +28,20 @@ _log = logging.getLogger("pinfold")
 # The configuration sections that require a restart, each with its reloadable keys. Keys outside these sections are
 # always reloadable. The rules use only reloadable keys, so each changed key is either applied or reported as needing a
 # restart.
-RELOADABLE_KEYS = {
-    "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages", "isolatedCPUs"),
-    "state": ("memoryTolerance", "confirmNewCPUs"),
-    "enforcement": ("periodSeconds", "podQuota", "hostIsolation"),
-    "sources": ("manifests",),
-    "reports": (),
-    "podResources": (),
-    "devicePlugin": (),
-    "nodeService": (),
-    "http": (),
-    "metrics": (),
-    "control": (),
-    "queues": (),
-}
+RELOADABLE_KEYS = frozendict(
+    node=("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages", "isolatedCPUs"),
+    state=("memoryTolerance", "confirmNewCPUs"),
+    enforcement=("periodSeconds", "podQuota", "hostIsolation"),
+    sources=("manifests",),
+    reports=(),
+    podResources=(),
+    devicePlugin=(),
+    nodeService=(),
+    http=(),
+    metrics=(),
+    control=(),
+    queues=(),
+)
 
 
 def is_reloadable(key: str) -> bool:

@@ -26,14 +26,16 @@ from pinfold.support.process.worker import Worker
 
 _MAX_ANSWER = 64 << 10
 _MAX_CONTROLLER = 4 << 20
-_LABELS = {"app.kubernetes.io/managed-by": "pinfold"}  # the chart's admission policies require and select it
+_LABELS = frozendict(
+    {"app.kubernetes.io/managed-by": "pinfold"}
+)  # the chart's admission policies require and select it
 _RBAC_HINT = "unless a webhook protects the pod, grant the service account `create` on pods/eviction; see `pinfold docs security`"
-_CONTROLLER_PATHS = {
-    "Deployment": "/apis/apps/v1/namespaces/{}/deployments/{}",
-    "ReplicaSet": "/apis/apps/v1/namespaces/{}/replicasets/{}",
-    "StatefulSet": "/apis/apps/v1/namespaces/{}/statefulsets/{}",
-    "ReplicationController": "/api/v1/namespaces/{}/replicationcontrollers/{}",
-}
+_CONTROLLER_PATHS = frozendict(
+    Deployment="/apis/apps/v1/namespaces/{}/deployments/{}",
+    ReplicaSet="/apis/apps/v1/namespaces/{}/replicasets/{}",
+    StatefulSet="/apis/apps/v1/namespaces/{}/statefulsets/{}",
+    ReplicationController="/api/v1/namespaces/{}/replicationcontrollers/{}",
+)
 
 
 class EvictionOutcome(StrEnum):

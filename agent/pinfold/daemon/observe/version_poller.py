@@ -23,7 +23,7 @@ from pinfold.support.process.worker import RetryLoop
 
 _SHORTEST_POLL_SECONDS = 1.0
 _LONGEST_POLL_SECONDS = 120.0
-_QUERY = {"resourceVersion": "0", "timeout": "10s"}  # from the cache, and a busy server may give up early
+_QUERY = frozendict(resourceVersion="0", timeout="10s")  # from the cache, and a busy server may give up early
 _HINT = "the agent retries, and keeps its rules meanwhile; if it may not get its Node, allow that or set kubeletVersion"
 _log = logging.getLogger("pinfold")
 

@@ -41,11 +41,11 @@ from pinfold.support.log import ForPrograms, log_event
 from pinfold.support.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
-_DRIFT_HINTS = {
-    "systemd": "this is harmless if it is rare: `systemctl daemon-reload` resets the cpusets that systemd has not stored, "
+_DRIFT_HINTS = frozendict(
+    systemd="this is harmless if it is rare: `systemctl daemon-reload` resets the cpusets that systemd has not stored, "
     "as on cgroup v1, with enforcement.systemd: none, or after a request to systemd timed out",
-    "unknown": "if this repeats, run `pinfold doctor` to find the other program, such as a CPU manager or a tuning daemon",
-}
+    unknown="if this repeats, run `pinfold doctor` to find the other program, such as a CPU manager or a tuning daemon",
+)
 _LOG_WRITE = "decision log"
 _WAIT_REASONS = ("Unplaced", *RESIZE_REASONS, Reason.MISALIGNED)  # of the Events that an eviction can follow
 WARNINGS = (

@@ -11,11 +11,13 @@ from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.events import PodEvent, unpinned_event, untuned_event
 
 # the reason and the message of the Event that follows when a finding has ended
-_RECOVERIES = {
-    FindingKind.UNPLACED: ("Placed", "the pod now has its requested allocation"),
-    FindingKind.DEGRADED: ("Restored", "the pod's full CPU and memory allocation is restored"),
-    FindingKind.MISALIGNED: ("DevicesNear", "the pod's devices are now on the same NUMA nodes as its CPUs"),
-}
+_RECOVERIES = frozendict(
+    {
+        FindingKind.UNPLACED: ("Placed", "the pod now has its requested allocation"),
+        FindingKind.DEGRADED: ("Restored", "the pod's full CPU and memory allocation is restored"),
+        FindingKind.MISALIGNED: ("DevicesNear", "the pod's devices are now on the same NUMA nodes as its CPUs"),
+    }
+)
 
 type _Reported = dict[FindingKind, set[str]]  # the reasons that were reported since each finding began
 

@@ -98,12 +98,12 @@ def write_cpus_in_batch(hierarchy: Hierarchy, files: TimeLimitedCgroupFiles, bat
     return files.write_cpus(cpusets, verify=hierarchy.version == 2)
 
 
-_V1_PROBE_FILES = {
-    "cpuset": "cpuset.cpus",
-    "cpu": "cpu.shares",
-    "memory": "memory.limit_in_bytes",
-    "cpuacct": "cpuacct.usage",
-}
+_V1_PROBE_FILES = frozendict(
+    cpuset="cpuset.cpus",
+    cpu="cpu.shares",
+    memory="memory.limit_in_bytes",
+    cpuacct="cpuacct.usage",
+)
 
 
 def detect_hierarchy(

@@ -58,7 +58,7 @@ from pinfold.model.cpuset import CPUSet, NodeMask, union
 
 _MAX = "max"
 _NO_CPUS = CPUSet()
-_SETS = {"cpuset.cpus": CgroupAction.CPUS, "cpuset.mems": CgroupAction.MEMS}
+_SETS = frozendict({"cpuset.cpus": CgroupAction.CPUS, "cpuset.mems": CgroupAction.MEMS})
 _ROOT = PurePosixPath()
 _PROBE = PurePosixPath("pinfold-probe")
 _MAX_NARROWED_LEVELS = 4  # each level multiplies the writes, and a workload can nest its own cgroups

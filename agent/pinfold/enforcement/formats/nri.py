@@ -38,7 +38,7 @@ _MAX_TEXT = 300  # characters; longer strings from the runtime are truncated
 _DEFAULT_TIMEOUT_MS = 2000  # containerd 1.7 does not report its request timeout
 _RESTART_COUNT = "io.kubernetes.container.restartCount"  # a container annotation set by the kubelet
 _CONTAINER_CREATED = 1  # a value of NRI's ContainerState
-_FIRST_VALIDATING = {"containerd": (2, 2), "cri-o": (1, 34)}  # the releases with NRI 0.10
+_FIRST_VALIDATING = frozendict({"containerd": (2, 2), "cri-o": (1, 34)})  # the releases with NRI 0.10
 VALIDATE = "ValidateContainerAdjustment"  # an empty response approves the creation
 
 
@@ -391,18 +391,18 @@ def listed(*, more: bool) -> nri.SynchronizeResponse:
 _ContainerRequest = (
     nri.CreateContainerRequest | nri.StartContainerRequest | nri.UpdateContainerRequest | nri.StopContainerRequest
 )
-_REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = {
-    "CreateContainer": (Event.CREATE_CONTAINER, nri.CreateContainerRequest),
-    "StartContainer": (Event.START_CONTAINER, nri.StartContainerRequest),
-    "PostStartContainer": (Event.POST_START_CONTAINER, nri.StartContainerRequest),
-    "UpdateContainer": (Event.UPDATE_CONTAINER, nri.UpdateContainerRequest),
-    "PostUpdateContainer": (Event.POST_UPDATE_CONTAINER, nri.StartContainerRequest),
-    "StopContainer": (Event.STOP_CONTAINER, nri.StopContainerRequest),
-    "RemoveContainer": (Event.REMOVE_CONTAINER, nri.StopContainerRequest),
-    "RunPodSandbox": (Event.RUN_POD_SANDBOX, nri.StopContainerRequest),  # pod events have no container
-    "StopPodSandbox": (Event.STOP_POD_SANDBOX, nri.StopContainerRequest),
-    "RemovePodSandbox": (Event.REMOVE_POD_SANDBOX, nri.StopContainerRequest),
-}
+_REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = frozendict(
+    CreateContainer=(Event.CREATE_CONTAINER, nri.CreateContainerRequest),
+    StartContainer=(Event.START_CONTAINER, nri.StartContainerRequest),
+    PostStartContainer=(Event.POST_START_CONTAINER, nri.StartContainerRequest),
+    UpdateContainer=(Event.UPDATE_CONTAINER, nri.UpdateContainerRequest),
+    PostUpdateContainer=(Event.POST_UPDATE_CONTAINER, nri.StartContainerRequest),
+    StopContainer=(Event.STOP_CONTAINER, nri.StopContainerRequest),
+    RemoveContainer=(Event.REMOVE_CONTAINER, nri.StopContainerRequest),
+    RunPodSandbox=(Event.RUN_POD_SANDBOX, nri.StopContainerRequest),  # pod events have no container
+    StopPodSandbox=(Event.STOP_POD_SANDBOX, nri.StopContainerRequest),
+    RemovePodSandbox=(Event.REMOVE_POD_SANDBOX, nri.StopContainerRequest),
+)
 
 
 def read_event(call: Call) -> ContainerEvent | None:

@@ -11,7 +11,7 @@ from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.policies.go_text import print_bytes
 
 CPU_QUOTA, MEMORY_MAX, MEMORY_HIGH, MEMORY_LIMIT = "CPUQuota", "MemoryMax", "MemoryHigh", "MemoryLimit"
-_ENGINE_OPTIONS = {CPU_QUOTA: "--cpus", MEMORY_MAX: "--memory", MEMORY_HIGH: "memory.high"}
+_ENGINE_OPTIONS = frozendict({CPU_QUOTA: "--cpus", MEMORY_MAX: "--memory", MEMORY_HIGH: "memory.high"})
 _PAGE_BYTES = 64 << 10  # the kernel rounds a limit down to whole pages, which have at most this size
 
 type Limits = Mapping[str, int]  # by systemd setting, in millicores or bytes; without the settings that are unlimited

@@ -21,7 +21,7 @@ NO_SETS: tuple[Property, ...] = (
     ("AllowedMemoryNodes", ("ay", b"")),
     ("AllowedCPUs", ("ay", b"")),
 )  # empty sets inherit from the parent
-NO_SET_ASSIGNMENTS: Mapping[str, str] = {name: f"{name}=" for name, _ in NO_SETS}
+NO_SET_ASSIGNMENTS: Mapping[str, str] = frozendict({name: f"{name}=" for name, _ in NO_SETS})
 MAX_UNIT_NAME = 255  # characters
 _INFINITY = (1 << 64) - 1
 # CPUQuota= is persisted in whole percents: finer values are lost on the next daemon-reload

@@ -67,7 +67,7 @@ _RELEASED = ContainerVerdict(
     EnforcementStatus.NOT_APPLIED,
     "the node is released (unpinned); run `pinfold pause --off` to pin the container again",
 )
-_RANK = {outcome: rank for rank, outcome in enumerate(EnforcementStatus)}
+_RANK = frozendict({outcome: rank for rank, outcome in enumerate(EnforcementStatus)})
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,10 +41,12 @@ from pinfold.policies.resize_reservations import (
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 from pinfold.reconcile.devices.assigned import asks_for_a_place
 
-LESS_STRICT = {  # topology policy -> less strict policies
-    TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
-    TopologyPolicyName.RESTRICTED: (TopologyPolicyName.BEST_EFFORT,),
-}
+LESS_STRICT = frozendict(
+    {  # topology policy -> less strict policies
+        TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
+        TopologyPolicyName.RESTRICTED: (TopologyPolicyName.BEST_EFFORT,),
+    }
+)
 _MAX_NEIGHBORS = 16  # with more pinned pods, only `explain` searches for those that are in the way
 _NEVER_FITS = "the pod would not fit on this node even without other pods"
 _POD_SCOPE = "set topologyManagerScope: pod (which applies to all new pods of the node)"

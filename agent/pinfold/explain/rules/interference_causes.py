@@ -21,11 +21,13 @@ _MIN_SIBLING_SHARE = 0.10
 _MIN_INTERRUPTS_PER_SECOND = 10.0
 _MIN_REMOTE_SHARE, _MIN_REMOTE_BYTES = 0.10, 1 << 20
 _MAX_LISTED = 5  # the maximum number of causes listed per kind
-_MOVABLE = {
-    True: "the IRQ is movable",
-    False: "the IRQ is not movable",
-    None: "the kernel does not report whether the IRQ is movable",
-}
+_MOVABLE = frozendict(
+    {
+        True: "the IRQ is movable",
+        False: "the IRQ is not movable",
+        None: "the kernel does not report whether the IRQ is movable",
+    }
+)
 
 
 class InterferenceCauseKind(StrEnum):

@@ -44,11 +44,15 @@ from pinfold.policies.topologymanager.options import TopologyScope
 
 # The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
-_SIDECAR_SIZE = {CPU: Quantity.parse("100m"), MEMORY: Quantity.parse("256Mi")}  # assumed if a container states none
+_SIDECAR_SIZE = frozendict(
+    {CPU: Quantity.parse("100m"), MEMORY: Quantity.parse("256Mi")}
+)  # assumed if a container states none
 _RELEASED_EARLY = "the pod was deleted, and its allocation was released for another pod"
 _ADMITTED_EARLIER = "the pod was admitted under an earlier configuration of the node"
 _RECREATE = "recreate the pod"
-_KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
+_KINDS = frozendict(
+    {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
+)
 
 
 class SharedPoolCause(StrEnum):

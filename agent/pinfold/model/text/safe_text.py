@@ -5,7 +5,7 @@
 _CONTROL = (range(9), range(11, 32), range(127, 160), range(0x2028, 0x202A))
 _DIRECTION = (range(0x061C, 0x061D), range(0x200E, 0x2010), range(0x202A, 0x202F), range(0x2066, 0x206A))
 _SURROGATES = range(0xD800, 0xE000)
-_ESCAPES = {code: f"\\u{code:04x}" for codes in (*_CONTROL, *_DIRECTION, _SURROGATES) for code in codes}
+_ESCAPES = frozendict({code: f"\\u{code:04x}" for codes in (*_CONTROL, *_DIRECTION, _SURROGATES) for code in codes})
 
 
 def visible(text: str, *, lines: bool = False) -> str:

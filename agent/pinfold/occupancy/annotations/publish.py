@@ -57,13 +57,15 @@ MAX_NODE_BYTES = 240 << 10
 _MAX_PROBLEMS = 10
 _MAX_TEXT = 1000
 # The findings that decide a pod's state. With the first two, the annotation says nothing else.
-_WITHOUT_ALLOCATION = {FindingKind.SUSPENDED: PodState.NOT_PINNED, FindingKind.UNPLACED: PodState.UNPLACED}
-_SHOWN_AS_STATE = {
-    FindingKind.NOT_APPLIED: PodState.NOT_APPLIED,
-    FindingKind.NOT_PINNED: PodState.NOT_PINNED,
-    FindingKind.UNVERIFIED: PodState.UNVERIFIED,
-    FindingKind.DEGRADED: PodState.DEGRADED,
-}
+_WITHOUT_ALLOCATION = frozendict({FindingKind.SUSPENDED: PodState.NOT_PINNED, FindingKind.UNPLACED: PodState.UNPLACED})
+_SHOWN_AS_STATE = frozendict(
+    {
+        FindingKind.NOT_APPLIED: PodState.NOT_APPLIED,
+        FindingKind.NOT_PINNED: PodState.NOT_PINNED,
+        FindingKind.UNVERIFIED: PodState.UNVERIFIED,
+        FindingKind.DEGRADED: PodState.DEGRADED,
+    }
+)
 
 
 def _find_mode(status: AgentRuntimeStatus) -> AgentMode:

@@ -42,10 +42,12 @@ class AgentHealth(StrEnum):
     NO_AGENT = "NoAgent"
 
 
-_TAINT_NOTES = {
-    AgentHealth.READY: "the agent has not noticed the startup taint; if this lasts a minute, check its version and its log",
-    AgentHealth.NO_AGENT: "nothing removes the startup taint; compare the node with the agent's nodeSelector and tolerations",
-}
+_TAINT_NOTES = frozendict(
+    {
+        AgentHealth.READY: "the agent has not noticed the startup taint; if this lasts a minute, check its version and its log",
+        AgentHealth.NO_AGENT: "nothing removes the startup taint; compare the node with the agent's nodeSelector and tolerations",
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)

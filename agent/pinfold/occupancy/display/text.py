@@ -10,8 +10,8 @@ from pinfold.model.text.plurals import format_count, format_numa_nodes
 from pinfold.model.text.verdicts import format_cause
 from pinfold.support.display.table import Cell, TableLayout, Tone, table_lines
 
-_SIZES = {"DESIRED": "requested", "ALLOCATED": "allocated", "ACTUAL": "actual", "EFFECTIVE": "effective"}
-_ZONE_AMOUNTS = {"ALLOCATABLE": "allocatable", "ALLOCATED": "held", "FREE": "free", "AVAILABLE": "available"}
+_SIZES = frozendict(DESIRED="requested", ALLOCATED="allocated", ACTUAL="actual", EFFECTIVE="effective")
+_ZONE_AMOUNTS = frozendict(ALLOCATABLE="allocatable", ALLOCATED="held", FREE="free", AVAILABLE="available")
 
 
 def format_occupancy(report: Mapping[str, Any], *, wide: bool = False, width: int | None = None) -> Iterator[str]:

@@ -31,12 +31,14 @@ _MAX_SCORED_NUMA_NODES = 16  # above this many NUMA nodes, scoring takes about a
 _ASSUMED_ZONES = 8  # the schedulers' default; with more NUMA nodes, scores would become negative
 
 # policy -> scope -> value of `topologyPolicies`, which is deprecated but still read as a fallback
-_DEPRECATED_POLICY_NAMES: Mapping[str, Mapping[str, str]] = {
-    "none": {"container": "None", "pod": "None"},
-    "best-effort": {"container": "BestEffortContainerLevel", "pod": "BestEffortPodLevel"},
-    "restricted": {"container": "RestrictedContainerLevel", "pod": "RestrictedPodLevel"},
-    "single-numa-node": {"container": "SingleNUMANodeContainerLevel", "pod": "SingleNUMANodePodLevel"},
-}
+_DEPRECATED_POLICY_NAMES: Mapping[str, Mapping[str, str]] = frozendict(
+    {
+        "none": {"container": "None", "pod": "None"},
+        "best-effort": {"container": "BestEffortContainerLevel", "pod": "BestEffortPodLevel"},
+        "restricted": {"container": "RestrictedContainerLevel", "pod": "RestrictedPodLevel"},
+        "single-numa-node": {"container": "SingleNUMANodeContainerLevel", "pod": "SingleNUMANodePodLevel"},
+    }
+)
 
 
 class SparseNUMAIdsError(AgentError):

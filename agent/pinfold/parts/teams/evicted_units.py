@@ -29,20 +29,20 @@ _RUNTIME_UNITS = "run/systemd/system"
 _RUNNING_STATES = ("active", "activating", "reloading", "refreshing")
 _RETURN_PREFIX = "pinfold-return-"
 # The properties that make up each relation of a `Unit`. Versions before 249 lack some of them.
-_RELATIONS = {
-    "aliases": ("Names",),
-    "needs": ("Requires", "Requisite", "BindsTo"),
-    "needed_by": ("RequiredBy", "RequisiteOf", "BoundBy"),
-    "follows": ("PartOf", "StopPropagatedFrom"),
-    "followed_by": ("ConsistsOf", "PropagatesStopTo"),
-    "wants": ("Wants", "Upholds"),
-    "wanted_by": ("WantedBy", "UpheldBy"),
-    "triggers": ("Triggers",),
-    "triggered_by": ("TriggeredBy",),
-    "after": ("After",),
-    "conflicts": ("Conflicts", "ConflictedBy"),
-    "successors": ("OnSuccess", "OnFailure"),
-}
+_RELATIONS = frozendict(
+    aliases=("Names",),
+    needs=("Requires", "Requisite", "BindsTo"),
+    needed_by=("RequiredBy", "RequisiteOf", "BoundBy"),
+    follows=("PartOf", "StopPropagatedFrom"),
+    followed_by=("ConsistsOf", "PropagatesStopTo"),
+    wants=("Wants", "Upholds"),
+    wanted_by=("WantedBy", "UpheldBy"),
+    triggers=("Triggers",),
+    triggered_by=("TriggeredBy",),
+    after=("After",),
+    conflicts=("Conflicts", "ConflictedBy"),
+    successors=("OnSuccess", "OnFailure"),
+)
 _ESSENTIAL = ("Id", "ActiveState", "LoadState", "RequiredBy", "BoundBy", "ConsistsOf")
 _ACTIONS = ("SuccessAction", "FailureAction")
 _OPTIONAL = ("SubState", "UnitFileState", "Transient", "RefuseManualStop", "StopWhenUnneeded", *_ACTIONS)

@@ -39,7 +39,7 @@ _LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"  # a copy of 
 _MAX_KIND = 63
 _MAX_NAME = 253
 _RESIZE_IN_PROGRESS = "PodResizeInProgress"
-_PENDING_STATES = {"Deferred": ResizeState.DEFERRED, "Infeasible": ResizeState.INFEASIBLE}
+_PENDING_STATES = frozendict(Deferred=ResizeState.DEFERRED, Infeasible=ResizeState.INFEASIBLE)
 _CONTAINER_ID = re.compile(r"[a-z0-9+.-]+://([0-9a-f]{64})", re.ASCII)
 
 

@@ -38,18 +38,22 @@ _QUALIFIED_NAME = re.compile(
     r"([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[a-z0-9]([-\w.]{0,61}[a-z0-9])?", re.ASCII | re.IGNORECASE
 )
 _SYNTAX_ADVICE = "write `KEY: VALUE` with a space after the colon, and quote a value that is empty or contains a comma"
-_VALUES = {
-    UNPLACED: ("share", "wait"),
-    TOLERATE_MISSING: ("true", "false"),
-    PREFER_ISOLATED: ("true", "false"),
-    LOAD_BALANCING: ("disable", "enable"),
-}
+_VALUES = frozendict(
+    {
+        UNPLACED: ("share", "wait"),
+        TOLERATE_MISSING: ("true", "false"),
+        PREFER_ISOLATED: ("true", "false"),
+        LOAD_BALANCING: ("disable", "enable"),
+    }
+)
 # `requested_preferences` rejects an annotation with one of these prefixes that it does not know
 _REJECTED_PREFIXES = (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS)
-_SCHEDULERS = {
-    "pinfold": ("pinfold", "pinfold-scheduler", "pinfold.dev", "pinfold-extender"),
-    "kai-scheduler": ("kai-scheduler", "kai"),
-}
+_SCHEDULERS = frozendict(
+    {
+        "pinfold": ("pinfold", "pinfold-scheduler", "pinfold.dev", "pinfold-extender"),
+        "kai-scheduler": ("kai-scheduler", "kai"),
+    }
+)
 _SCHEDULERS_WITHOUT_POD_GROUPS = ("default-scheduler", "pinfold")
 _MAP_NAMES = ("labels", "annotations", "podLabels", "podAnnotations", "metadata")
 

@@ -39,7 +39,7 @@ from pinfold.policies.topologymanager.options import TopologyScope
 NEEDS_POD_SCOPE = "needs-pod-scope"
 EXCEEDS_POD_LIMIT = "exceeds-pod-limit"
 # lower-cased misspellings of resource names -> the correct name
-_RESOURCE_ALIASES = {"cpu": CPU, "cpus": CPU, "cores": CPU, "mem": MEMORY, "memory": MEMORY, "ram": MEMORY}
+_RESOURCE_ALIASES = frozendict(cpu=CPU, cpus=CPU, cores=CPU, mem=MEMORY, memory=MEMORY, ram=MEMORY)
 _MAX_PLAUSIBLE_CPUS = 1024  # more CPUs than the largest machines have, so the suffix "m" is probably missing
 _MIN_PLAUSIBLE_BYTES = 1 << 20  # bytes; no process runs in less memory, so a unit suffix is probably missing
 _SEVERITY_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)

@@ -48,13 +48,15 @@ PING_TIMEOUT_SECONDS = 20
 _FEATURE_GATE_HINT = (
     "the Pods API (KEP-4188) requires featureGates: {PodsAPI: true} in kubelet 1.36, and is on by default from 1.37"
 )
-_HINTS = {
-    grpc.StatusCode.UNIMPLEMENTED: f"this server does not implement v1alpha1.Pods: {_FEATURE_GATE_HINT}",
-    grpc.StatusCode.FAILED_PRECONDITION: "the kubelet is starting and has not synced its pods yet; the agent retries",
-    grpc.StatusCode.UNAVAILABLE: "the kubelet is restarting or stopped; pods keep their allocations, and the agent retries",
-    grpc.StatusCode.RESOURCE_EXHAUSTED: "the kubelet's rate limit (100 calls per second for all clients) was exceeded, or "
-    "the watch fell 100 events behind; the agent retries",
-}
+_HINTS = frozendict(
+    {
+        grpc.StatusCode.UNIMPLEMENTED: f"this server does not implement v1alpha1.Pods: {_FEATURE_GATE_HINT}",
+        grpc.StatusCode.FAILED_PRECONDITION: "the kubelet is starting and has not synced its pods yet; the agent retries",
+        grpc.StatusCode.UNAVAILABLE: "the kubelet is restarting or stopped; pods keep their allocations, and the agent retries",
+        grpc.StatusCode.RESOURCE_EXHAUSTED: "the kubelet's rate limit (100 calls per second for all clients) was exceeded, or "
+        "the watch fell 100 events behind; the agent retries",
+    }
+)
 
 
 class PodsError(AccessError):

@@ -27,7 +27,7 @@ from pinfold.model.state import CPUState
 from pinfold.policies.cpumanager.static import CPUManager
 
 POD = ""  # used instead of a container name for the pod-level allocation
-_BOOLEANS = {"true": True, "false": False}
+_BOOLEANS = frozendict(true=True, false=False)
 
 
 @dataclass(frozen=True, slots=True)

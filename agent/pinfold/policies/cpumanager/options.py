@@ -14,7 +14,7 @@ from pinfold.model.versions import (
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.go_text import parse_bool, quote
 
-_FIELDS = {name: each.field for name, each in CPU_OPTIONS.items()}
+_FIELDS = frozendict({name: each.field for name, each in CPU_OPTIONS.items()})
 _ALPHA = frozenset(name for name, each in CPU_OPTIONS.items() if each.beta_since is None)
 _BETA = frozenset(name for name, each in CPU_OPTIONS.items() if not each.is_stable) - _ALPHA
 _CONFLICTING_PAIRS = (

@@ -12,11 +12,13 @@ from pinfold.model.pod import Pod
 IRQ_BALANCING = "irq-load-balancing.crio.io"
 _SHARED_CPUS = "cpu-shared.crio.io"
 _CRI_O, _NRI_PLUGINS = "CRI-O's high-performance hooks", "the resource policies of nri-plugins"
-_OWNERS = {
-    "cpu-freq-governor.crio.io": _CRI_O,
-    "cpu-c-states.crio.io": _CRI_O,
-    "irq-affinity.resource-policy.nri.io": _NRI_PLUGINS,
-}
+_OWNERS = frozendict(
+    {
+        "cpu-freq-governor.crio.io": _CRI_O,
+        "cpu-c-states.crio.io": _CRI_O,
+        "irq-affinity.resource-policy.nri.io": _NRI_PLUGINS,
+    }
+)
 
 
 def describe_ignored_annotations(pod: Pod) -> Iterator[str]:

@@ -8,9 +8,11 @@ from pinfold.model.queue import POD_GROUP_ANNOTATION, PriorityClass
 from pinfold.policies.pods.kai import NON_PREEMPTIBLE_PRIORITY, PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
 
 type PriorityClasses = Mapping[str, PriorityClass]  # by name
-KAI_CLASSES = {"train": 50, "build-preemptible": 75, "build": 100, "inference": 125}  # installed with KAI-Scheduler
+KAI_CLASSES = frozendict(
+    {"train": 50, "build-preemptible": 75, "build": 100, "inference": 125}
+)  # installed with KAI-Scheduler
 BUILT_IN_CLASS = "system-cluster-critical"  # exists in every cluster, so an input that contains it has all classes
-_ASSUMED = {**KAI_CLASSES, BUILT_IN_CLASS: 2_000_000_000, "system-node-critical": 2_000_001_000}
+_ASSUMED = frozendict({**KAI_CLASSES, BUILT_IN_CLASS: 2_000_000_000, "system-node-critical": 2_000_001_000})
 
 
 def with_class_priority(pod: Pod, classes: PriorityClasses) -> Pod:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pinfold.model.pod import CPU, MEMORY, Container, Pod, QOSClass, ResourceList, ResourceRequirements, add
 
 _QOS_RESOURCES = (CPU, MEMORY)  # no other resource affects the QoS class
-_QOS_CLASSES = {qos.value: qos for qos in QOSClass}
+_QOS_CLASSES = frozendict({qos.value: qos for qos in QOSClass})
 
 
 def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:

@@ -18,12 +18,12 @@ class SourceTraits(NamedTuple):
 
 
 _MANIFESTS = SourceTraits()
-_SOURCES = {
-    "manifests": _MANIFESTS,
-    "kubelet": SourceTraits(is_kubelet_list=True),
-    "pods": SourceTraits(is_kubelet_list=True),
-    "apiserver": SourceTraits(is_watch=True),
-}
+_SOURCES = frozendict(
+    manifests=_MANIFESTS,
+    kubelet=SourceTraits(is_kubelet_list=True),
+    pods=SourceTraits(is_kubelet_list=True),
+    apiserver=SourceTraits(is_watch=True),
+)
 KUBELET_SOURCES = frozenset(name for name, traits in _SOURCES.items() if traits.is_beside_kubelet)
 
 

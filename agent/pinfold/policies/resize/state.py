@@ -32,7 +32,7 @@ from pinfold.policies.pods.requests import (
 lazy from pinfold.policies.resize.decide import ResizeResult
 
 _RESIZE_IN_PROGRESS = "PodResizeInProgress"
-_PENDING_REASONS = {ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "Infeasible"}
+_PENDING_REASONS = frozendict({ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "Infeasible"})
 
 
 def conditions(resize: Resize) -> tuple[PodCondition, ...]:

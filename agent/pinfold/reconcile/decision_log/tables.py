@@ -101,20 +101,20 @@ class Codec(NamedTuple):
 
 
 _AS_JSON = Codec(lambda value: value, lambda field: field.value)
-CODECS: Mapping[str, Codec] = {
-    "cpus": Codec(state_format.encode_sets, lambda field: field.decoded(state_format.decode_sets)),
-    "podCpus": Codec(str, lambda field: field.decoded(state_format.decode_set)),
-    "memory": Codec(state_format.encode_container_memory, lambda field: field.mapping(state_format.decode_blocks)),
-    "podMemory": Codec(state_format.encode_blocks, lambda field: field.decoded(state_format.decode_blocks)),
-    "pods": Codec(encode_logged_record, lambda field: state_format.decode_record(field, strict=True)),
-    "devices": Codec(records.encode_container_devices, records.decode_container_devices),
-    "claims": Codec(_encode_claims, lambda field: records.decode_claims(_as_object(field))),
-    "tokens": Codec(sorted, lambda field: frozenset(each.text() for each in field.elements())),
+CODECS: Mapping[str, Codec] = frozendict(
+    cpus=Codec(state_format.encode_sets, lambda field: field.decoded(state_format.decode_sets)),
+    podCpus=Codec(str, lambda field: field.decoded(state_format.decode_set)),
+    memory=Codec(state_format.encode_container_memory, lambda field: field.mapping(state_format.decode_blocks)),
+    podMemory=Codec(state_format.encode_blocks, lambda field: field.decoded(state_format.decode_blocks)),
+    pods=Codec(encode_logged_record, lambda field: state_format.decode_record(field, strict=True)),
+    devices=Codec(records.encode_container_devices, records.decode_container_devices),
+    claims=Codec(_encode_claims, lambda field: records.decode_claims(_as_object(field))),
+    tokens=Codec(sorted, lambda field: frozenset(each.text() for each in field.elements())),
     # The tables above are by UID.
-    "rejected": Codec(_encode_rejection, _decode_rejection, _select_rejection),  # by "namespace/name"
-    "pools": _AS_JSON,
-    "node": _AS_JSON,
-}
+    rejected=Codec(_encode_rejection, _decode_rejection, _select_rejection),  # by "namespace/name"
+    pools=_AS_JSON,
+    node=_AS_JSON,
+)
 
 
 def split_state(state: State, rejected: Mapping[str, RejectedPod]) -> Tables:

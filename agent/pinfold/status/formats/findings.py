@@ -5,8 +5,8 @@ from typing import cast
 from pinfold.explain.rules.findings import Finding, FindingKind, Findings
 from pinfold.model.status_keys import FindingEntry, FindingFields, OptionalFindingFields
 
-_NO_TEXTS = dict.fromkeys(FindingFields.__annotations__, "")
-_OTHER_KEYS = {FindingKind.RESIZE: "resizeMessage", FindingKind.SUSPENDED: "notPinned"}
+_NO_TEXTS = frozendict.fromkeys(FindingFields.__annotations__, "")
+_OTHER_KEYS = frozendict({FindingKind.RESIZE: "resizeMessage", FindingKind.SUSPENDED: "notPinned"})
 _WITH_RESIZE_HINT = (FindingKind.UNPLACED, FindingKind.DEGRADED, FindingKind.RESIZE)  # their remedy has its own key
 
 

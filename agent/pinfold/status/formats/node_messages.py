@@ -16,11 +16,13 @@ from pinfold.policies.pods.qos import pod_qos
 from pinfold.proto import node_v1_pb2 as v1
 from pinfold.status.formats.findings import encode_finding, encode_finding_fields
 
-_ISOLATION = {
-    Isolation.HOST: v1.Container.HOST,
-    Isolation.POD: v1.Container.POD,
-    Isolation.CONTAINER: v1.Container.CONTAINER,
-}
+_ISOLATION = frozendict(
+    {
+        Isolation.HOST: v1.Container.HOST,
+        Isolation.POD: v1.Container.POD,
+        Isolation.CONTAINER: v1.Container.CONTAINER,
+    }
+)
 
 
 def position_message(state: State | Occupancy) -> v1.Position:

@@ -43,14 +43,16 @@ _SOCKET_OPTIONS: list[tuple[int, int, int | bytes]] = [
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
 ]
-_PORTS = {"http": 80, "https": 443}
+_PORTS = frozendict(http=80, https=443)
 _SOCKS5 = 2  # PySocks: PROXY_TYPE_SOCKS5
 _NAME_MISMATCH_CODES = (62, 64)  # OpenSSL: X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
-_HINTS = {
-    401: "authentication failed: check that the token or client certificate is current and belongs to this cluster",
-    403: "permission denied: check the account's RBAC rules; see `pinfold docs security`",
-    404: "check that the URL points to the correct server",
-}
+_HINTS = frozendict(
+    {
+        401: "authentication failed: check that the token or client certificate is current and belongs to this cluster",
+        403: "permission denied: check the account's RBAC rules; see `pinfold docs security`",
+        404: "check that the URL points to the correct server",
+    }
+)
 
 
 class RequestTimeoutError(AccessError):

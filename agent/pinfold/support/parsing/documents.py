@@ -203,12 +203,14 @@ def _count_line_breaks(text: str) -> int:
 
 
 _NULLS = {"", "~", "null", "Null", "NULL"}
-_BOOLEANS = {
-    spelling: meaning
-    for meaning, words in ((True, ("y", "yes", "true", "on")), (False, ("n", "no", "false", "off")))
-    for word in words
-    for spelling in (word, word.capitalize(), word.upper())
-}
+_BOOLEANS = frozendict(
+    {
+        spelling: meaning
+        for meaning, words in ((True, ("y", "yes", "true", "on")), (False, ("n", "no", "false", "off")))
+        for word in words
+        for spelling in (word, word.capitalize(), word.upper())
+    }
+)
 _INTEGER = re.compile(r"[-+]?(0b[01]+|0o?[0-7]+|0x[0-9a-fA-F]+|0|[1-9][0-9]*)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
 _NUMBER_START = "+-.0123456789"

@@ -2,7 +2,7 @@
 
 import re
 
-_UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
+_UNITS = frozendict(ns=1e-9, us=1e-6, µs=1e-6, ms=1e-3, s=1.0, m=60.0, h=3600.0, d=86400.0, w=604800.0)
 _DURATION = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w)")
 
 

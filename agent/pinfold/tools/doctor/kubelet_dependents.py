@@ -15,48 +15,50 @@ from pinfold.startup.other_managers import ConflictingProgram, list_processes, r
 _SEE_MANUAL = "see `pinfold docs other-programs`"
 _RESERVE = "to reservedSystemCPUs, and leave strict-cpu-reservation off"
 # program, with any subcommand -> its name, what it depends on, and the remedy
-_PROGRAMS = {
-    # kubevirt/kubevirt, pkg/virt-handler/heartbeat
-    "virt-handler": (
-        "KubeVirt's virt-handler",
-        (
-            "sets the node labels cpumanager and kubevirt.io/cpumanager to false unless the kubelet's policy is static; "
-            "VMs with dedicated CPUs then stay pending, and a restart of the kubelet can stop those that run"
+_PROGRAMS = frozendict(
+    {
+        # kubevirt/kubevirt, pkg/virt-handler/heartbeat
+        "virt-handler": (
+            "KubeVirt's virt-handler",
+            (
+                "sets the node labels cpumanager and kubevirt.io/cpumanager to false unless the kubelet's policy is static; "
+                "VMs with dedicated CPUs then stay pending, and a restart of the kubelet can stop those that run"
+            ),
+            (
+                "if you have such VMs, apply examples/kubernetes/kubevirt.yaml before you migrate this node; it needs "
+                "Kubernetes 1.36, so keep the kubelet's static policy on earlier versions"
+            ),
         ),
-        (
-            "if you have such VMs, apply examples/kubernetes/kubevirt.yaml before you migrate this node; it needs "
-            "Kubernetes 1.36, so keep the kubelet's static policy on earlier versions"
+        # scylladb/scylla-operator, pkg/controller/nodetune/tune.go and pkg/controller/nodeconfigpod/sync_configmaps.go
+        "scylla-operator node-setup-daemon": (
+            "ScyllaDB's node tuning (scylla-operator node-setup-daemon)",
+            (
+                "fails unless the kubelet's PodResources socket lists the CPUs of each Guaranteed ScyllaDB pod; under pinfold, "
+                "running ScyllaDB pods then become not ready, and new ones do not start"
+            ),
+            (
+                "before you migrate this node, turn the tuning off in each NodeConfig that selects it: if that has a "
+                "localDiskSetup, set spec.disableOptimizations: true; otherwise delete it, because that setting then crashes "
+                "the operator; to keep the tuning, move the node to a NodeConfig whose daemon reads pinfold's socket instead"
+            ),
         ),
-    ),
-    # scylladb/scylla-operator, pkg/controller/nodetune/tune.go and pkg/controller/nodeconfigpod/sync_configmaps.go
-    "scylla-operator node-setup-daemon": (
-        "ScyllaDB's node tuning (scylla-operator node-setup-daemon)",
-        (
-            "fails unless the kubelet's PodResources socket lists the CPUs of each Guaranteed ScyllaDB pod; under pinfold, "
-            "running ScyllaDB pods then become not ready, and new ones do not start"
+        # the V2 data engine's instance manager starts it: longhorn/longhorn-manager, controller/instance_manager_controller.go
+        "spdk_tgt": (
+            "Longhorn's V2 data engine or another SPDK target (spdk_tgt)",
+            "polls on fixed CPUs, and loses those that become exclusive to another pod",
+            (
+                "set Longhorn's data-engine-number-of-cpu-cores to 0, because other values need the kubelet's static policy; "
+                f"add the CPUs of data-engine-cpu-mask {_RESERVE}"
+            ),
         ),
-        (
-            "before you migrate this node, turn the tuning off in each NodeConfig that selects it: if that has a "
-            "localDiskSetup, set spec.disableOptimizations: true; otherwise delete it, because that setting then crashes "
-            "the operator; to keep the tuning, move the node to a NodeConfig whose daemon reads pinfold's socket instead"
+        # openebs/mayastor, nix/pkgs/images
+        "io-engine": (
+            "Mayastor's io-engine",
+            "polls on fixed CPUs, and loses those that become exclusive to another pod",
+            f"add the CPUs of Mayastor's io_engine.coreList {_RESERVE}; its pod must not get exclusive CPUs",
         ),
-    ),
-    # the instance manager of the V2 data engine starts it: longhorn/longhorn-manager, controller/instance_manager_controller.go
-    "spdk_tgt": (
-        "Longhorn's V2 data engine or another SPDK target (spdk_tgt)",
-        "polls on fixed CPUs, and loses those that become exclusive to another pod",
-        (
-            "set Longhorn's data-engine-number-of-cpu-cores to 0, because other values need the kubelet's static policy; "
-            f"add the CPUs of data-engine-cpu-mask {_RESERVE}"
-        ),
-    ),
-    # openebs/mayastor, nix/pkgs/images
-    "io-engine": (
-        "Mayastor's io-engine",
-        "polls on fixed CPUs, and loses those that become exclusive to another pod",
-        f"add the CPUs of Mayastor's io_engine.coreList {_RESERVE}; its pod must not get exclusive CPUs",
-    ),
-}
+    }
+)
 _KATA_SHIM = "containerd-shim-kata"  # both of Kata's runtimes are installed as containerd-shim-kata-v2
 
 

@@ -75,36 +75,38 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first
 # a state file is at most a few MiB, and is written next to the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS, _LISTED_UNITS = 5, 8
-_CHECK_NAMES = {  # in `doctor -o json`; any other kind is listed as "agent"
-    ProblemKind.CONFIGURATION: "config",
-    ProblemKind.QUEUES: "queues",
-    ProblemKind.REPORTS: "reports",
-    ProblemKind.CPU_TOKENS: "devices",
-}
+_CHECK_NAMES = frozendict(
+    {  # in `doctor -o json`; any other kind is listed as "agent"
+        ProblemKind.CONFIGURATION: "config",
+        ProblemKind.QUEUES: "queues",
+        ProblemKind.REPORTS: "reports",
+        ProblemKind.CPU_TOKENS: "devices",
+    }
+)
 _UNIT = "pinfold.service"
 _UNIT_DIRECTORIES = tuple(f"{prefix}/systemd/system" for prefix in ("etc", "usr/local/lib", "usr/lib", "lib"))
 _EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier time means that the clock was never set
 _INIT_NAMES = ("systemd", "init")
 _NODE_DAEMONS = ("kubelet", "containerd", "crio", "dockerd", "k3s")  # prefixes of process names
-_SERVICES = {  # process name -> severity, how it interferes with pinning, and a hint
-    "irqbalance": (
+_SERVICES = frozendict(  # process name -> severity, how it interferes with pinning, and a hint
+    irqbalance=(
         Severity.WARNING,
         "moves interrupts onto exclusive CPUs",
         "add the exclusive CPUs to IRQBALANCE_BANNED_CPULIST in the irqbalance configuration, or stop irqbalance",
     ),
-    "numad": (
+    numad=(
         Severity.FAILURE,
         "rewrites cpusets and migrates memory",
         hint_for_deployment(
             on_host="systemctl disable --now numad", in_pod="disable the numad service in the node's image"
         ),
     ),
-    "tuned": (
+    tuned=(
         Severity.WARNING,
         "moves processes and IRQs under profiles such as cpu-partitioning",
         "use a tuned profile without CPU isolation, or restrict the profile to the reserved CPUs",
     ),
-}
+)
 
 
 def check_kernel_version(root: Path) -> Iterator[CheckResult]:

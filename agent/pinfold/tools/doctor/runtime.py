@@ -15,13 +15,13 @@ from pinfold.tools.doctor.node_requirements import CheckResult, Severity
 lazy from pinfold.enforcement.runtime.cri import CRIClient
 
 # The chart's presets that have another socket than the default. A test compares them with its files/distributions.yaml.
-PRESET_SOCKETS = {
-    "crio": "/run/crio/crio.sock",
-    "k3s": "/run/k3s/containerd/containerd.sock",
-    "rke2": "/run/k3s/containerd/containerd.sock",
-    "k0s": "/run/k0s/containerd.sock",
-    "microk8s": "/var/snap/microk8s/common/run/containerd.sock",
-}
+PRESET_SOCKETS = frozendict(
+    crio="/run/crio/crio.sock",
+    k3s="/run/k3s/containerd/containerd.sock",
+    rke2="/run/k3s/containerd/containerd.sock",
+    k0s="/run/k0s/containerd.sock",
+    microk8s="/var/snap/microk8s/common/run/containerd.sock",
+)
 DOCKER_HINT = "Docker Engine is not supported on Kubernetes: switch the node to containerd or CRI-O"
 
 

@@ -31,20 +31,24 @@ from pinfold.tools.installation.host import (
 DEFAULT_PREFIX = "/opt/pinfold"
 COMMAND_LINK = "/usr/local/bin/pinfold"
 # By their name below share/pinfold/systemd.
-COPIES = {
-    UNIT: f"{UNIT_DIRECTORY}/{UNIT}",
-    BOOT_UNIT: f"{UNIT_DIRECTORY}/{BOOT_UNIT}",
-    PLUGIN_UNIT: f"{UNIT_DIRECTORY}/{PLUGIN_UNIT}",
-    "sysusers.d/pinfold.conf": "/etc/sysusers.d/pinfold.conf",
-    "tmpfiles.d/pinfold.conf": "/etc/tmpfiles.d/pinfold.conf",
-}
+COPIES = frozendict(
+    {
+        UNIT: f"{UNIT_DIRECTORY}/{UNIT}",
+        BOOT_UNIT: f"{UNIT_DIRECTORY}/{BOOT_UNIT}",
+        PLUGIN_UNIT: f"{UNIT_DIRECTORY}/{PLUGIN_UNIT}",
+        "sysusers.d/pinfold.conf": "/etc/sysusers.d/pinfold.conf",
+        "tmpfiles.d/pinfold.conf": "/etc/tmpfiles.d/pinfold.conf",
+    }
+)
 # Below /usr/local/share, with the number of parent directories that the bundle's installer may have created.
-_SHARED_LINKS = {
-    "man/man1/pinfold.1": 1,
-    "bash-completion/completions/pinfold": 2,
-    "zsh/site-functions/_pinfold": 2,
-    "fish/vendor_completions.d/pinfold.fish": 2,
-}
+_SHARED_LINKS = frozendict(
+    {
+        "man/man1/pinfold.1": 1,
+        "bash-completion/completions/pinfold": 2,
+        "zsh/site-functions/_pinfold": 2,
+        "fish/vendor_completions.d/pinfold.fish": 2,
+    }
+)
 _VENV_FILES = (
     "pyvenv.cfg",
     ".gitignore",

@@ -33,11 +33,11 @@ from pinfold.support.parsing.fields import Field, integer, numbered
 from pinfold.tools.replay.runner import Context
 from pinfold.topology.machine import Machine
 
-_NOT_STARTED_OUTCOME = {
-    "admitted": False,
-    "reason": "NotStarted",
-    "message": "the agent did not start with this configuration",
-}
+_NOT_STARTED_OUTCOME = frozendict(
+    admitted=False,
+    reason="NotStarted",
+    message="the agent did not start with this configuration",
+)
 
 
 @dataclass(slots=True)

@@ -36,11 +36,11 @@ _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA N
 # The details that pinfold appends to the kubelet's rejection messages. Their wording can differ between versions.
 _APPENDED_DETAILS = re.compile(rf"(?:(?<={NO_LOCALITY})|(?<={POD_SCOPE_REJECTION})|(?<=, which is unexpected)).+")
 # A log of a release up to 0.10.0 does not name it. Its newest configuration key does.
-_RELEASES_BY_KEY = {
-    "discounts_reserved_cpus": "0.10.0",
-    "reorders_init_containers": "0.9.0",
-    "divides_cpus": "0.7.0 or 0.8.0",
-}
+_RELEASES_BY_KEY = frozendict(
+    discounts_reserved_cpus="0.10.0",
+    reorders_init_containers="0.9.0",
+    divides_cpus="0.7.0 or 0.8.0",
+)
 _FLOAT_TOLERANCE = 1e-9
 _BY_PREFIX = frozenset({"message", "error", "new_error"})
 _AS_SET = frozenset({"hints", "memory", "pod_memory"})

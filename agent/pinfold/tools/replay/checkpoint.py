@@ -10,7 +10,7 @@ from pinfold.errors import BadInputError
 from pinfold.reconcile.decision_log.node import JSONObject
 from pinfold.tools.replay.runner import Context
 
-READERS = {"cpu": read_cpu_checkpoint, "memory": read_memory_checkpoint}
+READERS = frozendict(cpu=read_cpu_checkpoint, memory=read_memory_checkpoint)
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:

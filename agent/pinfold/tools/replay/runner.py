@@ -14,22 +14,22 @@ from pinfold.errors import AgentError, BadInputError
 from pinfold.reconcile.decision_log.node import JSONObject, decode_machine
 from pinfold.topology.machine import Machine
 
-_FUNCTIONS: Mapping[str, str] = {
-    "topology": "topology:replay",
-    "take_cpus": "take_cpus:replay",
-    "topology_hints": "topology_hints:replay",
-    "startup": "startup:replay",
-    "admission": "admission:replay",
-    "reconciliation": "reconciliation:replay",
-    "checkpoint": "checkpoint:replay",
-    "effective_requests": "pods:effective_requests",
-    "pod_qos": "pods:qos_classes",
-    "fair_share": "queues:fair_share",
-    "reclaimable": "queues:reclaim_scenario",
-    "queue_order": "queues:queue_order",
-    "resize_admission": "queues:resize_admission",
-    "capacity_policy": "queues:capacity_policy",
-}
+_FUNCTIONS: Mapping[str, str] = frozendict(
+    topology="topology:replay",
+    take_cpus="take_cpus:replay",
+    topology_hints="topology_hints:replay",
+    startup="startup:replay",
+    admission="admission:replay",
+    reconciliation="reconciliation:replay",
+    checkpoint="checkpoint:replay",
+    effective_requests="pods:effective_requests",
+    pod_qos="pods:qos_classes",
+    fair_share="queues:fair_share",
+    reclaimable="queues:reclaim_scenario",
+    queue_order="queues:queue_order",
+    resize_admission="queues:resize_admission",
+    capacity_policy="queues:capacity_policy",
+)
 MAX_LINE_BYTES = 64 * 1024 * 1024  # far larger than any real record
 # raised if a field is missing or has the wrong type or size; only that record fails
 BAD_RECORD = (

@@ -28,29 +28,31 @@ _MARGIN = 12
 _LINE = 18
 
 # CSS class -> (light fill, dark fill). Owners differ in hue, and black or white digits are readable on each.
-_FILLS = {
-    "paper": ("#ffffff", "#14181d"),
-    "socket": ("#f1f4f8", "#1c2229"),
-    "die": ("#e9eef4", "#202730"),
-    "node": ("#ffffff", "#242c35"),
-    "cache": ("#e6edf5", "#2e3945"),
-    "core": ("#c3ceda", "#4b5866"),
-    "cpu": ("#fbfcfd", "#12161b"),
-    "owner-0": ("#8ec5ff", "#1f6fbf"),
-    "owner-1": ("#ffc48a", "#b0611a"),
-    "owner-2": ("#9fe0a5", "#2e8540"),
-    "owner-3": ("#f7a8b8", "#b13c57"),
-    "owner-4": ("#cdb4f6", "#7350b8"),
-    "owner-5": ("#f5e27a", "#8f7a10"),
-    "owner-6": ("#76e4e8", "#1c8078"),
-    "owner-7": ("#b5b83f", "#4f5a12"),
-    "shared": ("#dfe6ee", "#3d4854"),
-    "reserved": ("#b0b8c2", "#6b747e"),
-    "alarm": ("#d1121b", "#ff5c5c"),
-    "doubt": ("#5f6b78", "#c3ceda"),
-    "ink": ("#1b232c", "#e8edf2"),
-    "fact": ("#5f6b78", "#9aa7b4"),
-}
+_FILLS = frozendict(
+    {
+        "paper": ("#ffffff", "#14181d"),
+        "socket": ("#f1f4f8", "#1c2229"),
+        "die": ("#e9eef4", "#202730"),
+        "node": ("#ffffff", "#242c35"),
+        "cache": ("#e6edf5", "#2e3945"),
+        "core": ("#c3ceda", "#4b5866"),
+        "cpu": ("#fbfcfd", "#12161b"),
+        "owner-0": ("#8ec5ff", "#1f6fbf"),
+        "owner-1": ("#ffc48a", "#b0611a"),
+        "owner-2": ("#9fe0a5", "#2e8540"),
+        "owner-3": ("#f7a8b8", "#b13c57"),
+        "owner-4": ("#cdb4f6", "#7350b8"),
+        "owner-5": ("#f5e27a", "#8f7a10"),
+        "owner-6": ("#76e4e8", "#1c8078"),
+        "owner-7": ("#b5b83f", "#4f5a12"),
+        "shared": ("#dfe6ee", "#3d4854"),
+        "reserved": ("#b0b8c2", "#6b747e"),
+        "alarm": ("#d1121b", "#ff5c5c"),
+        "doubt": ("#5f6b78", "#c3ceda"),
+        "ink": ("#1b232c", "#e8edf2"),
+        "fact": ("#5f6b78", "#9aa7b4"),
+    }
+)
 _FRAMES = ("#a9b5c1", "#4a5663")
 HUES = 8  # owner-0 to owner-7
 # Each further group of eight owners reuses the hues with another border, which is visible without color too.

@@ -148,7 +148,7 @@ def _format_cache_size(cache: Cache) -> tuple[str, ...]:
     return () if cache.size_kib is None else (format_bytes(cache.size_kib * 1024),)
 
 
-_DEVICE_KINDS = {"network": "network", "gpu": "GPU", "nvme": "NVMe"}
+_DEVICE_KINDS = frozendict(network="network", gpu="GPU", nvme="NVMe")
 WIDTH = 100
 _CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 

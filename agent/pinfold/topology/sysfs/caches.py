@@ -16,7 +16,7 @@ from pinfold.topology.sysfs.files import Sysfs
 
 SHARED_SETS = ("shared_cpu_list", "shared_cpu_map")
 _SIZE = re.compile(r"(\d{1,12})([KMG])", re.ASCII)
-_KIB = {"K": 1, "M": 1 << 10, "G": 1 << 20}
+_KIB = frozendict(K=1, M=1 << 10, G=1 << 20)
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,8 +71,8 @@ _FILE = GoStruct(_NAME, (*_POLICY, _ENTRIES, _POD_ENTRIES, _CHECKSUM, *_DATA_FIE
 _FILE_BY_ID = GoStruct(_NAME, (*_POLICY, _BY_ID, _POD_ENTRIES, _CHECKSUM, *_DATA_FIELDS))
 _V4 = GoStruct(_NAME, (*_POLICY, _ENTRIES, _CHECKSUM, *_DATA_FIELDS))
 
-_EMPTY: Mapping[str, Any] = {"policyName": "", "defaultCpuSet": "", "entries": {}, "podEntries": {}}
-_EMPTY_FILE: Mapping[str, Any] = {**_EMPTY, "checksum": 0, "data": "", "dataChecksum": 0}
+_EMPTY: Mapping[str, Any] = frozendict(policyName="", defaultCpuSet="", entries={}, podEntries={})
+_EMPTY_FILE: Mapping[str, Any] = frozendict({**_EMPTY, "checksum": 0, "data": "", "dataChecksum": 0})
 
 
 def read_cpu_checkpoint(data: bytes) -> Reading:

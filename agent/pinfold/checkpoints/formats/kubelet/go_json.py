@@ -31,7 +31,7 @@ from pinfold.errors import BadInputError
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _INTEGER = re.compile(r"[+-]?[0-9]+", re.ASCII)
-_HTML = {"<": "\\u003c", ">": "\\u003e", "&": "\\u0026", "\u2028": "\\u2028", "\u2029": "\\u2029"}
+_HTML = frozendict({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026", "\u2028": "\\u2028", "\u2029": "\\u2029"})
 _ESCAPED = re.compile("[<>&\u2028\u2029]")
 # the non-ASCII letters that Go case-folds to ASCII: the long s and the Kelvin sign
 _FOLDED = str.maketrans({"\u017f": "s", "\u212a": "k"})

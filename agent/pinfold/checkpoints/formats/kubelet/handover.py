@@ -242,7 +242,9 @@ def _symmetric_difference(left: CPUSet, right: CPUSet) -> CPUSet:
     return (left - right) | (right - left)
 
 
-_READERS = {CPU_FILE: read_cpu_checkpoint, MEMORY_FILE: read_memory_checkpoint, ALLOCATED_FILE: read_allocated_pods}
+_READERS = frozendict(
+    {CPU_FILE: read_cpu_checkpoint, MEMORY_FILE: read_memory_checkpoint, ALLOCATED_FILE: read_allocated_pods}
+)
 _SOURCE_ANNOTATION = "kubernetes.io/config.source"
 _STATIC_POD_SOURCES = ("file", "http")  # the config sources of static pods
 

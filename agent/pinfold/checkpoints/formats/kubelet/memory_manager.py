@@ -103,8 +103,8 @@ _DATA = GoStruct("state.MemoryManagerCheckpointData", (*_COMMON_FIELDS, _PODS))
 _FILE = GoStruct(_NAME, (*_COMMON_FIELDS, _PODS, _CHECKSUM, *_DATA_FIELDS))
 _V3 = GoStruct(_NAME, (*_COMMON_FIELDS, _CHECKSUM, *_DATA_FIELDS))
 
-_EMPTY: Mapping[str, Any] = {"policyName": "", "machineState": {}, "entries": {}, "podEntries": {}}
-_EMPTY_FILE: Mapping[str, Any] = {**_EMPTY, "checksum": 0, "data": "", "dataChecksum": 0}
+_EMPTY: Mapping[str, Any] = frozendict(policyName="", machineState={}, entries={}, podEntries={})
+_EMPTY_FILE: Mapping[str, Any] = frozendict({**_EMPTY, "checksum": 0, "data": "", "dataChecksum": 0})
 
 
 def read_memory_checkpoint(data: bytes) -> Reading:

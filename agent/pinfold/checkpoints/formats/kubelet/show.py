@@ -12,19 +12,21 @@ from pinfold.checkpoints.formats.kubelet.cpu_manager import read_cpu_checkpoint
 from pinfold.checkpoints.formats.kubelet.memory_manager import read_memory_checkpoint
 from pinfold.policies.go_text import print_bytes
 
-_KUBELET_READERS: Mapping[str, Callable[[bytes], Reading]] = {
-    "cpu": read_cpu_checkpoint,
-    "memory": read_memory_checkpoint,
-    "allocated-pods": read_allocated_pods,
-}
+_KUBELET_READERS: Mapping[str, Callable[[bytes], Reading]] = frozendict(
+    {
+        "cpu": read_cpu_checkpoint,
+        "memory": read_memory_checkpoint,
+        "allocated-pods": read_allocated_pods,
+    }
+)
 # file name prefix -> manager; the first match wins
-_MANAGER_BY_PREFIX = {
-    "cpu_manager_state": "cpu",
-    "memory_manager_state": "memory",
-    "allocated_pods_state": "allocated-pods",
-    "actuated_pods_state": "allocated-pods",
-    "pinfold_state": "pinfold",
-}
+_MANAGER_BY_PREFIX = frozendict(
+    cpu_manager_state="cpu",
+    memory_manager_state="memory",
+    allocated_pods_state="allocated-pods",
+    actuated_pods_state="allocated-pods",
+    pinfold_state="pinfold",
+)
 FILE_NAMES = tuple(_MANAGER_BY_PREFIX)
 
 
@@ -177,9 +179,11 @@ def _render_pinfold_state(state: Mapping[str, Any]) -> Iterator[str]:
             yield f"  container {container}  cpus {cpus}"
 
 
-_RENDERERS: Mapping[str, Callable[[Mapping[str, Any]], Iterator[str]]] = {
-    "cpu": _render_cpu_checkpoint,
-    "memory": _render_memory_checkpoint,
-    "allocated-pods": _render_allocated_pods,
-    "pinfold": _render_pinfold_state,
-}
+_RENDERERS: Mapping[str, Callable[[Mapping[str, Any]], Iterator[str]]] = frozendict(
+    {
+        "cpu": _render_cpu_checkpoint,
+        "memory": _render_memory_checkpoint,
+        "allocated-pods": _render_allocated_pods,
+        "pinfold": _render_pinfold_state,
+    }
+)

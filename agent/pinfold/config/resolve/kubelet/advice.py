@@ -16,13 +16,13 @@ from pinfold.config.kubelet.start import KubeletCommandLine
 
 Value = str | bool | Mapping[str, str]
 
-FLAGS = {
-    "kubeReserved": "kube-reserved",
-    "reservedSystemCPUs": "reserved-cpus",
-    "topologyManagerPolicy": "topology-manager-policy",
-    "topologyManagerScope": "topology-manager-scope",
-    "cgroupsPerQOS": "cgroups-per-qos",
-}
+FLAGS = frozendict(
+    kubeReserved="kube-reserved",
+    reservedSystemCPUs="reserved-cpus",
+    topologyManagerPolicy="topology-manager-policy",
+    topologyManagerScope="topology-manager-scope",
+    cgroupsPerQOS="cgroups-per-qos",
+)
 AND_ITS_SOURCE = "and in any settings that generate that file (with kubeadm, the ConfigMap kubelet-config)"
 _PLAIN_STRING = re.compile(r"[a-z-]+|\d+(m|[KMGT]i)")  # a policy's name or a quantity, which YAML reads as a string
 

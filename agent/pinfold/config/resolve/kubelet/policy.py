@@ -12,8 +12,8 @@ from pinfold.model.problems import Problem
 from pinfold.support.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 
 MAX_BYTES = 16 << 20
-_KEYS = {"cpuManagerPolicy": ("static", "none"), "memoryManagerPolicy": ("Static", "None")}
-_STATE = {"cpuManagerPolicy": "cpu_manager_state", "memoryManagerPolicy": "memory_manager_state"}
+_KEYS = frozendict(cpuManagerPolicy=("static", "none"), memoryManagerPolicy=("Static", "None"))
+_STATE = frozendict(cpuManagerPolicy="cpu_manager_state", memoryManagerPolicy="memory_manager_state")
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,13 +22,15 @@ from pinfold.parts.queues.formats.access_review import User
 from pinfold.support.servers.routes import Request, Response
 
 PROBES = ("/livez", "/readyz", "/healthz")
-_REQUIRED_PERMISSIONS = {  # by path; all other paths require READ
-    "/metrics": Permission.METRICS,
-    "/v1/reports": Permission.REPORT_ANY_NODE,
-    "/v1/release": Permission.RELEASE,
-    REVIEW_PATH: Permission.REPLICA,
-    LEDGER_PATH: Permission.REPLICA,
-}
+_REQUIRED_PERMISSIONS = frozendict(
+    {  # by path; all other paths require READ
+        "/metrics": Permission.METRICS,
+        "/v1/reports": Permission.REPORT_ANY_NODE,
+        "/v1/release": Permission.RELEASE,
+        REVIEW_PATH: Permission.REPLICA,
+        LEDGER_PATH: Permission.REPLICA,
+    }
+)
 
 
 class AuthError(AgentError):

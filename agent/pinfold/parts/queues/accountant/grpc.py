@@ -67,25 +67,27 @@ _CODES: dict[type[AgentError], grpc.StatusCode] = {
     UnknownNameError: grpc.StatusCode.NOT_FOUND,
     BusyError: grpc.StatusCode.RESOURCE_EXHAUSTED,
 }
-_CALLER_CODES = {
-    HTTPStatus.UNAUTHORIZED: grpc.StatusCode.UNAUTHENTICATED,
-    HTTPStatus.FORBIDDEN: grpc.StatusCode.PERMISSION_DENIED,
-    HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
-}
+_CALLER_CODES = frozendict(
+    {
+        HTTPStatus.UNAUTHORIZED: grpc.StatusCode.UNAUTHENTICATED,
+        HTTPStatus.FORBIDDEN: grpc.StatusCode.PERMISSION_DENIED,
+        HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
+    }
+)
 _ERRORS: dict[int, type[AgentError]] = {
     HTTPStatus.NOT_FOUND: UnknownNameError,
     HTTPStatus.SERVICE_UNAVAILABLE: StandbyError,
 }
-_HTTP = {
-    "ListQueues": ("GET", "/v1/queues"),
-    "GetQueue": ("GET", "/v1/queue"),
-    "GetFairShares": ("GET", "/v1/fair-shares"),
-    "ListReservations": ("GET", "/v1/reservations"),
-    "ListNodes": ("GET", "/v1/nodes"),
-    "CheckResize": ("POST", "/v1/check-resize"),
-    "Reclaim": ("POST", "/v1/reclaim"),
-    "Simulate": ("POST", "/v1/simulate"),
-}
+_HTTP = frozendict(
+    ListQueues=("GET", "/v1/queues"),
+    GetQueue=("GET", "/v1/queue"),
+    GetFairShares=("GET", "/v1/fair-shares"),
+    ListReservations=("GET", "/v1/reservations"),
+    ListNodes=("GET", "/v1/nodes"),
+    CheckResize=("POST", "/v1/check-resize"),
+    Reclaim=("POST", "/v1/reclaim"),
+    Simulate=("POST", "/v1/simulate"),
+)
 Context = grpc.aio.ServicerContext[bytes, bytes]
 type Handler = Callable[[Any], QueryResult]  # takes the request in its JSON form
 

@@ -54,7 +54,7 @@ _MAX_COUNT = 10**18  # a pod annotation can specify a count this large, which mu
 _MAX_NAME = 253
 _NODE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 
-_RESIZE_STATES = {str(state): state for state in ResizeState}
+_RESIZE_STATES = frozendict({str(state): state for state in ResizeState})
 
 
 class ReportedPod(NamedTuple):

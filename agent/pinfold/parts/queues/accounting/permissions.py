@@ -22,14 +22,16 @@ class Permission(StrEnum):
     REPLICA = "replica"  # forward reviews, and fetch the ledger at a handover
 
 
-ACTIONS: Mapping[Permission, RBACAction] = {
-    Permission.READ: RBACAction("get", API_GROUP, "queues"),
-    Permission.METRICS: RBACAction("get", path="/metrics"),
-    Permission.REPORT_OWN_NODE: RBACAction("create", API_GROUP, "selfreports"),
-    Permission.REPORT_ANY_NODE: RBACAction("create", API_GROUP, "reports"),
-    Permission.RELEASE: RBACAction("delete", API_GROUP, "reports"),
-    Permission.REPLICA: RBACAction("create", API_GROUP, "reviews"),
-}
+ACTIONS: Mapping[Permission, RBACAction] = frozendict(
+    {
+        Permission.READ: RBACAction("get", API_GROUP, "queues"),
+        Permission.METRICS: RBACAction("get", path="/metrics"),
+        Permission.REPORT_OWN_NODE: RBACAction("create", API_GROUP, "selfreports"),
+        Permission.REPORT_ANY_NODE: RBACAction("create", API_GROUP, "reports"),
+        Permission.RELEASE: RBACAction("delete", API_GROUP, "reports"),
+        Permission.REPLICA: RBACAction("create", API_GROUP, "reviews"),
+    }
+)
 
 
 def node_name_of_user(user: User) -> str:

@@ -77,12 +77,14 @@ header,main,footer{padding-left:10px;padding-right:10px}section{padding:12px}}
 """.strip().replace("\n", "")
 
 
-HEADERS: Mapping[str, str] = {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; "
-    "frame-ancestors 'none'",
-    "Referrer-Policy": "no-referrer",
-    "X-Frame-Options": "DENY",
-}
+HEADERS: Mapping[str, str] = frozendict(
+    {
+        "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; "
+        "frame-ancestors 'none'",
+        "Referrer-Policy": "no-referrer",
+        "X-Frame-Options": "DENY",
+    }
+)
 REFRESH_SECONDS = 15
 _OPEN_DEPTH = 2  # levels that are expanded initially
 _MAX_LISTED = 50

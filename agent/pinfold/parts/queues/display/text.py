@@ -48,11 +48,13 @@ _LAYOUT = TableLayout(
     empty="",
     header=Tone.PLAIN,
 )
-_LEGEND = {
-    "": "bars, up to the limit or the capacity: # allocated, | fair share",
-    "NON-PREEMPTIBLE": "NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted",
-    "RESERVED": "RESERVED: admitted resizes that no node has reported yet",
-}
+_LEGEND = frozendict(
+    {
+        "": "bars, up to the limit or the capacity: # allocated, | fair share",
+        "NON-PREEMPTIBLE": "NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted",
+        "RESERVED": "RESERVED: admitted resizes that no node has reported yet",
+    }
+)
 
 
 def _in_cpus[**P](format_lines: Callable[P, Iterator[str]]) -> Callable[P, Iterator[str]]:
@@ -267,12 +269,14 @@ def resize_lines(answer: ResizeAnswer, old: Pod | None = None, new: Pod | None =
     yield from _format_steps(answer.steps)
 
 
-_DECISIONS = {
-    EventKind.ALLOCATED: "the job fits without evictions",
-    EventKind.CONSOLIDATED: "the job fits if running pods move to other nodes",
-    EventKind.RECLAIMED: "reclaim",
-    EventKind.PREEMPTED: "preempt lower-priority pods in the job's queue",
-}
+_DECISIONS = frozendict(
+    {
+        EventKind.ALLOCATED: "the job fits without evictions",
+        EventKind.CONSOLIDATED: "the job fits if running pods move to other nodes",
+        EventKind.RECLAIMED: "reclaim",
+        EventKind.PREEMPTED: "preempt lower-priority pods in the job's queue",
+    }
+)
 
 
 @_in_cpus

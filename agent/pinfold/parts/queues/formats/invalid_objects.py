@@ -19,15 +19,15 @@ def _keys(*names: str) -> dict[str, _Selection | None]:
     return dict.fromkeys(names)
 
 
-_BOUNDS = {each: _keys("quota", "limit") for each in ("cpu", "memory")}
+_BOUNDS = frozendict({each: _keys("quota", "limit") for each in ("cpu", "memory")})
 _CONTAINER = _keys("name", "resources", "restartPolicy")
 _CONTAINER_STATUS = _keys("name", "resources", "allocatedResources")
-_CHECKED: Mapping[str, _Selection] = {
-    "Queue": {"spec": {"parentQueue": None, "resources": _BOUNDS}},
-    "PodGroup": {"spec": _keys("queue", "priorityClassName", "preemptibility")},
-    "PriorityClass": _keys("value", "globalDefault"),
-    "Config": {"spec": {"global": _keys("schedulerName", "queueLabelKey"), "admission": _keys("inPlacePodResize")}},
-    "Pod": {
+_CHECKED: Mapping[str, _Selection] = frozendict(
+    Queue={"spec": {"parentQueue": None, "resources": _BOUNDS}},
+    PodGroup={"spec": _keys("queue", "priorityClassName", "preemptibility")},
+    PriorityClass=_keys("value", "globalDefault"),
+    Config={"spec": {"global": _keys("schedulerName", "queueLabelKey"), "admission": _keys("inPlacePodResize")}},
+    Pod={
         "spec": {
             **_keys("nodeName", "schedulerName", "resources", "overhead"),
             **dict.fromkeys(("containers", "initContainers"), _CONTAINER),
@@ -38,7 +38,7 @@ _CHECKED: Mapping[str, _Selection] = {
             **dict.fromkeys(("containerStatuses", "initContainerStatuses"), _CONTAINER_STATUS),
         },
     },
-}
+)
 CHECKED_KINDS = tuple(_CHECKED)
 
 

@@ -63,33 +63,35 @@ def _parse_reclaim_resolve_method(text: str) -> str | None:
 
 
 type _Parser = Callable[[str], object]  # returns None for an invalid value
-_ARGUMENTS: Mapping[str, Mapping[str, _Parser]] = {  # the plugin arguments that affect queues
-    "proportion": {
+_ARGUMENTS: Mapping[str, Mapping[str, _Parser]] = frozendict(  # the plugin arguments that affect queues
+    proportion={
         "kValue": _parse_number,
         "relcaimerSaturationMultiplier": _parse_number,
         "queuePriorityInQuotaReclaim": _parse_boolean,
         "steadyFairShareReclaim": _parse_boolean,
     },
-    "minruntime": {
+    minruntime={
         "defaultPreemptMinRuntime": duration,
         "defaultReclaimMinRuntime": duration,
         "reclaimResolveMethod": _parse_reclaim_resolve_method,
     },
-}
-_FLAGS: Mapping[str, tuple[str, _Parser]] = {  # scheduler flag -> (setting name, parser)
-    "scheduler-name": ("schedulerName", str),
-    "queue-label-key": ("queueLabelKey", str),
-    "nodepool-label-key": ("nodePoolLabelKey", str),
-    "restrict-node-scheduling": ("restrict-node-scheduling", _parse_boolean),
-    "cpu-worker-node-label-key": ("cpu-worker-node-label-key", str),
-    "gpu-worker-node-label-key": ("gpu-worker-node-label-key", str),
-    "full-hierarchy-fairness": ("full-hierarchy-fairness", _parse_boolean),
-    "allow-consolidating-reclaim": ("allow-consolidating-reclaim", _parse_boolean),
-    "use-scheduling-signatures": ("use-scheduling-signatures", _parse_boolean),
-    "deferred-resize-preemption": ("deferred-resize-preemption", _parse_boolean),
-    "max-consolidation-preemptees": ("max-consolidation-preemptees", _parse_number),
-    "default-staleness-grace-period": ("default-staleness-grace-period", duration),
-}
+)
+_FLAGS: Mapping[str, tuple[str, _Parser]] = frozendict(
+    {  # scheduler flag -> (setting name, parser)
+        "scheduler-name": ("schedulerName", str),
+        "queue-label-key": ("queueLabelKey", str),
+        "nodepool-label-key": ("nodePoolLabelKey", str),
+        "restrict-node-scheduling": ("restrict-node-scheduling", _parse_boolean),
+        "cpu-worker-node-label-key": ("cpu-worker-node-label-key", str),
+        "gpu-worker-node-label-key": ("gpu-worker-node-label-key", str),
+        "full-hierarchy-fairness": ("full-hierarchy-fairness", _parse_boolean),
+        "allow-consolidating-reclaim": ("allow-consolidating-reclaim", _parse_boolean),
+        "use-scheduling-signatures": ("use-scheduling-signatures", _parse_boolean),
+        "deferred-resize-preemption": ("deferred-resize-preemption", _parse_boolean),
+        "max-consolidation-preemptees": ("max-consolidation-preemptees", _parse_number),
+        "default-staleness-grace-period": ("default-staleness-grace-period", duration),
+    }
+)
 _SHARD_KEYS = (
     "args",
     "actions",

@@ -4,16 +4,18 @@ from collections.abc import Mapping
 
 from pinfold.support.parsing.fields import Field
 
-_SCHEDULER_BY_API_GROUP = {  # by API group
-    "scheduling.volcano.sh": "Volcano",
-    "batch.volcano.sh": "Volcano",
-    "kueue.x-k8s.io": "Kueue",
-    "yunikorn.apache.org": "YuniKorn",
-    "scheduling.x-k8s.io": "the scheduler plugins",
-    "scheduling.sigs.k8s.io": "Koordinator",
-    "quota.koordinator.sh": "Koordinator",
-    "scheduling.k8s.io": "kube-scheduler",
-}
+_SCHEDULER_BY_API_GROUP = frozendict(
+    {  # by API group
+        "scheduling.volcano.sh": "Volcano",
+        "batch.volcano.sh": "Volcano",
+        "kueue.x-k8s.io": "Kueue",
+        "yunikorn.apache.org": "YuniKorn",
+        "scheduling.x-k8s.io": "the scheduler plugins",
+        "scheduling.sigs.k8s.io": "Koordinator",
+        "quota.koordinator.sh": "Koordinator",
+        "scheduling.k8s.io": "kube-scheduler",
+    }
+)
 _KINDS = {  # kinds that define quotas or gangs
     "Application",
     "ClusterQueue",

@@ -66,7 +66,7 @@ MEGABYTE = 1_000_000  # the unit of a Queue's memory numbers
 _LARGEST = math.nextafter(MAX_AMOUNT, 0)  # a larger number is valid, and means the same
 _MAX_DEPTH = 20  # of nested Lists
 _PRESSURES = ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable")
-_PREEMPTIBILITIES = {each.value: each for each in Preemptibility}
+_PREEMPTIBILITIES = frozendict({each.value: each for each in Preemptibility})
 
 # annotations of a PodGroup
 _DELAY = "kai.scheduler/preemption-delay"
@@ -371,16 +371,18 @@ def _describe_other_scheduler_objects(kind: str, scheduler: str, names: Sequence
     return f"{kind} {join_names(list(map(visible, names)))} belong to {scheduler} and are ignored"
 
 
-_KINDS = {
-    "Queue": QUEUE_API,
-    "PodGroup": POD_GROUP_API,
-    "PriorityClass": PRIORITY_CLASS_API,
-    "Pod": "v1",
-    "Node": "v1",
-    "SchedulingShard": KAI_API,
-    USAGE_KIND: USAGE_API,
-}
-_CHECKED_APIS = {kind: _KINDS[kind] for kind in ("Queue", "PodGroup", "PriorityClass")}
+_KINDS = frozendict(
+    {
+        "Queue": QUEUE_API,
+        "PodGroup": POD_GROUP_API,
+        "PriorityClass": PRIORITY_CLASS_API,
+        "Pod": "v1",
+        "Node": "v1",
+        "SchedulingShard": KAI_API,
+        USAGE_KIND: USAGE_API,
+    }
+)
+_CHECKED_APIS = frozendict({kind: _KINDS[kind] for kind in ("Queue", "PodGroup", "PriorityClass")})
 
 
 def _reject_misspelt_kind(document: Mapping[str, object]) -> None:

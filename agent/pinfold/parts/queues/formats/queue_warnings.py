@@ -13,7 +13,7 @@ from pinfold.model.text.spelling import find_similar
 from pinfold.parts.queues.values import RESOURCES, UNLIMITED, ResourceName
 from pinfold.support.parsing.go_durations import duration
 
-UNITS = {ResourceName.CPU: "millicores", ResourceName.MEMORY: "megabytes", ResourceName.GPU: "devices"}
+UNITS = frozendict({ResourceName.CPU: "millicores", ResourceName.MEMORY: "megabytes", ResourceName.GPU: "devices"})
 _MEGABYTES_PER_GIB = 2**30 / 1e6
 _LOOKS_LIKE_BYTES = 2**28  # 256Mi in bytes, but 268 TB in megabytes
 _QUARTER = 250  # 250, 500 and 750 millicores or megabytes may well be meant
@@ -56,23 +56,23 @@ _METADATA = _keys(
     "deletionTimestamp deletionGracePeriodSeconds ownerReferences finalizers managedFields"
 )
 _OBJECT: _Schema = {**_keys("apiVersion kind status"), "metadata": _METADATA}
-_SCHEMAS: Mapping[str, _Schema] = {
-    "Queue": {
+_SCHEMAS: Mapping[str, _Schema] = frozendict(
+    Queue={
         **_OBJECT,
         "spec": {
             **_keys("displayName parentQueue priority preemptMinRuntime reclaimMinRuntime"),
             "resources": {str(resource): _keys("quota limit overQuotaWeight") for resource in RESOURCES},
         },
     },
-    "PodGroup": {
+    PodGroup={
         **_OBJECT,
         "spec": _keys(
             "markUnschedulable minMember minNonPreemptible minSubGroup preemptibility preemptionDelay priorityClassName "
             "queue schedulingBackoff stalenessGracePeriod subGroups topologyConstraint"
         ),
     },
-    "PriorityClass": {**_OBJECT, **_keys("value globalDefault description preemptionPolicy")},
-}
+    PriorityClass={**_OBJECT, **_keys("value globalDefault description preemptionPolicy")},
+)
 _NEWER_FIELDS = (("spec", "consolidationMinRuntime"),)  # of a Queue after 0.18; they are ignored with a note
 _HOLD_BOUNDS = (("spec",), ("spec", "resources"), ("spec", "parentQueue"))  # without another key, a bound is 0
 

@@ -6,7 +6,7 @@ from enum import StrEnum
 from pinfold.parts.queues.rules.quantities import format_amount
 from pinfold.parts.queues.values import ResourceName
 
-_DISPLAY_LABELS = {"held": "allocated", "way": "kind"}  # by JSON key
+_DISPLAY_LABELS = frozendict(held="allocated", way="kind")  # by JSON key
 
 
 class QueueRule(StrEnum):

@@ -87,22 +87,22 @@ class QueueOptions:
         return replace(self, **found, k_value_given=self.k_value_given or "k_value" in found)
 
 
-_SETTINGS: Mapping[str, tuple[str, Any]] = {  # option name -> its name and type in KAI's objects
-    "k_value": ("kValue", int | float),
-    "saturation_multiplier": ("relcaimerSaturationMultiplier", int | float),
-    "queue_priority_in_quota_reclaim": ("queuePriorityInQuotaReclaim", bool),
-    "steady_fair_share_reclaim": ("steadyFairShareReclaim", bool),
-    "deferred_resize_preemption": ("deferred-resize-preemption", bool),
-    "most_moved": ("max-consolidation-preemptees", int | float),
-    "staleness_seconds": ("default-staleness-grace-period", int | float),
-    "preempt_min_runtime": ("defaultPreemptMinRuntime", int | float),
-    "reclaim_min_runtime": ("defaultReclaimMinRuntime", int | float),
-    "reclaim_resolve": ("reclaimResolveMethod", str),
-    "actions": ("actions", tuple),
-    "spread": ("placementStrategy", tuple),
-    "consolidating_reclaim": ("allow-consolidating-reclaim", bool),
-    "scheduling_signatures": ("use-scheduling-signatures", bool),
-}
+_SETTINGS: Mapping[str, tuple[str, Any]] = frozendict(  # option name -> its name and type in KAI's objects
+    k_value=("kValue", int | float),
+    saturation_multiplier=("relcaimerSaturationMultiplier", int | float),
+    queue_priority_in_quota_reclaim=("queuePriorityInQuotaReclaim", bool),
+    steady_fair_share_reclaim=("steadyFairShareReclaim", bool),
+    deferred_resize_preemption=("deferred-resize-preemption", bool),
+    most_moved=("max-consolidation-preemptees", int | float),
+    staleness_seconds=("default-staleness-grace-period", int | float),
+    preempt_min_runtime=("defaultPreemptMinRuntime", int | float),
+    reclaim_min_runtime=("defaultReclaimMinRuntime", int | float),
+    reclaim_resolve=("reclaimResolveMethod", str),
+    actions=("actions", tuple),
+    spread=("placementStrategy", tuple),
+    consolidating_reclaim=("allow-consolidating-reclaim", bool),
+    scheduling_signatures=("use-scheduling-signatures", bool),
+)
 
 READ_SETTINGS = frozenset(key for key, _ in _SETTINGS.values())  # the names in KAI's objects
 LATER_SETTINGS = frozenset({"steadyFairShareReclaim", "deferred-resize-preemption"})  # not supported by 0.18

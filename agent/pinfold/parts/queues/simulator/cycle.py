@@ -68,11 +68,11 @@ class EventKind(StrEnum):
     EVICTED = "evicted"  # the job was stopped because its gang ran with too few pods
 
 
-_EVICTING_ACTIONS = {
-    "consolidation": EventKind.CONSOLIDATED,
-    "reclaim": EventKind.RECLAIMED,
-    "preempt": EventKind.PREEMPTED,
-}
+_EVICTING_ACTIONS = frozendict(
+    consolidation=EventKind.CONSOLIDATED,
+    reclaim=EventKind.RECLAIMED,
+    preempt=EventKind.PREEMPTED,
+)
 
 
 @dataclass(frozen=True, slots=True)

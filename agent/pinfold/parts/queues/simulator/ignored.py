@@ -14,15 +14,17 @@ from pinfold.parts.queues.values import UncheckedConstraint
 _WHILE_RUNNING = frozenset(
     {UncheckedConstraint.RESOURCE_CLAIMS, UncheckedConstraint.POD_ANTI_AFFINITY, UncheckedConstraint.BACKGROUND_PODS}
 )
-_EFFECTS = {
-    UncheckedConstraint.RESOURCE_CLAIMS: "only the GPUs of known claims are counted, and no devices are selected",
-    UncheckedConstraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
-    UncheckedConstraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
-    UncheckedConstraint.BACKGROUND_PODS: "KAI plans as if they were absent, and evicts those that are in a job's way",
-    UncheckedConstraint.NODE_PLACEMENT: (
-        "the cluster is treated as a single node, because the input has no Nodes or a total capacity was specified"
-    ),
-}
+_EFFECTS = frozendict(
+    {
+        UncheckedConstraint.RESOURCE_CLAIMS: "only the GPUs of known claims are counted, and no devices are selected",
+        UncheckedConstraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
+        UncheckedConstraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
+        UncheckedConstraint.BACKGROUND_PODS: "KAI plans as if they were absent, and evicts those that are in a job's way",
+        UncheckedConstraint.NODE_PLACEMENT: (
+            "the cluster is treated as a single node, because the input has no Nodes or a total capacity was specified"
+        ),
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,10 +31,12 @@ _IDLE = "the job has no pending pods"
 _SUBGROUP = "kai.scheduler/subgroup-name"  # pod label
 _TASK_PRIORITY = "kai.scheduler/task-priority"  # pod label; the highest priority starts first
 _GPU_GROUP = "runai-gpu-group"  # pod label that names its shared GPU; `runai-gpu-group/ID` if there are several
-_LEADERS = {  # labels of the pods that start first
-    "training.kubeflow.org/job-role": ("master", "launcher"),
-    "ray.io/node-type": ("head",),
-}
+_LEADERS = frozendict(
+    {  # labels of the pods that start first
+        "training.kubeflow.org/job-role": ("master", "launcher"),
+        "ray.io/node-type": ("head",),
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ _REQUIRED_LEVEL = "kai.scheduler/topology-required-placement"
 _PREFERRED_LEVEL = "kai.scheduler/topology-preferred-placement"
 _PREEMPTION_DELAY = "kai.scheduler/preemption-delay"
 _STALENESS = "kai.scheduler/staleness-grace-period"
-_PREEMPTIBILITIES = {each.value: each for each in Preemptibility}
+_PREEMPTIBILITIES = frozendict({each.value: each for each in Preemptibility})
 
 
 @dataclass(frozen=True, slots=True)

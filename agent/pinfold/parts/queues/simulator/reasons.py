@@ -205,18 +205,20 @@ def why_no_scenario(found: Finding, precedent: str) -> str:
     return "no set of victims that the scheduler tries frees enough resources"
 
 
-_FAILURE_TEXTS = {
-    QueueRule.GUARANTEE_QUOTA: "is within its deserved quota",
-    QueueRule.MAINTAIN_FAIR_SHARE: "is within its fair share",
-    QueueRule.QUOTA_CANDIDATE: "is below its quota",
-    QueueRule.IN_QUOTA_PRIORITY: "does not have a higher priority than the victim's queue",
-    QueueRule.CAN_RECLAIM_FAIR_SHARE: "would be above its fair share",
-    QueueRule.CAN_RECLAIM_QUOTA: "would have non-preemptible pods above its quota",
-    QueueRule.NON_PREEMPTIBLE_QUOTA: "would have non-preemptible pods above its quota",
-    QueueRule.UNDER_QUOTA: "would be above its quota",
-    QueueRule.SATURATION: "would use more, relative to its fair share, than a victim's queue",
-    QueueRule.NO_TAKE_BACK: "could immediately reverse the reclaim",
-}
+_FAILURE_TEXTS = frozendict(
+    {
+        QueueRule.GUARANTEE_QUOTA: "is within its deserved quota",
+        QueueRule.MAINTAIN_FAIR_SHARE: "is within its fair share",
+        QueueRule.QUOTA_CANDIDATE: "is below its quota",
+        QueueRule.IN_QUOTA_PRIORITY: "does not have a higher priority than the victim's queue",
+        QueueRule.CAN_RECLAIM_FAIR_SHARE: "would be above its fair share",
+        QueueRule.CAN_RECLAIM_QUOTA: "would have non-preemptible pods above its quota",
+        QueueRule.NON_PREEMPTIBLE_QUOTA: "would have non-preemptible pods above its quota",
+        QueueRule.UNDER_QUOTA: "would be above its quota",
+        QueueRule.SATURATION: "would use more, relative to its fair share, than a victim's queue",
+        QueueRule.NO_TAKE_BACK: "could immediately reverse the reclaim",
+    }
+)
 
 
 def _describe_failure(step: QueueStep) -> str:

@@ -33,16 +33,18 @@ _APPLIED_SETTINGS = {  # settings that this module, the charges and the resize c
     "cpu-worker-node-label-key",
     "gpu-worker-node-label-key",
 }
-_KAI_DEFAULTS: Mapping[str, object] = {  # KAI-Scheduler's defaults
-    "full-hierarchy-fairness": True,
-    "deferred-resize-preemption": False,
-    "steadyFairShareReclaim": False,
-    "max-consolidation-preemptees": 16,
-    "default-staleness-grace-period": 60,
-    "defaultPreemptMinRuntime": 0,
-    "defaultReclaimMinRuntime": 0,
-    "reclaimResolveMethod": "lca",
-}
+_KAI_DEFAULTS: Mapping[str, object] = frozendict(
+    {  # KAI-Scheduler's defaults
+        "full-hierarchy-fairness": True,
+        "deferred-resize-preemption": False,
+        "steadyFairShareReclaim": False,
+        "max-consolidation-preemptees": 16,
+        "default-staleness-grace-period": 60,
+        "defaultPreemptMinRuntime": 0,
+        "defaultReclaimMinRuntime": 0,
+        "reclaimResolveMethod": "lca",
+    }
+)
 
 
 class ShardError(BadInputError):

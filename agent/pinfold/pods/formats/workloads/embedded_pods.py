@@ -29,11 +29,13 @@ _POD_SPEC_MARKS = frozenset(
     {"initContainers", "restartPolicy", "nodeSelector", "tolerations", "affinity", "volumes", "schedulerName"}
 )
 # The fields of a pod spec that matter here. A controller's setting of the same name can have another type.
-_SETTINGS: Mapping[str, type | tuple[type, ...]] = {
-    **dict.fromkeys(("containers", "initContainers", "tolerations", "topologySpreadConstraints", "volumes"), list),
-    **dict.fromkeys(("nodeSelector", "affinity"), dict),
-    **dict.fromkeys(("schedulerName", "priorityClassName", "runtimeClassName"), str),
-}
+_SETTINGS: Mapping[str, type | tuple[type, ...]] = frozendict(
+    {
+        **dict.fromkeys(("containers", "initContainers", "tolerations", "topologySpreadConstraints", "volumes"), list),
+        **dict.fromkeys(("nodeSelector", "affinity"), dict),
+        **dict.fromkeys(("schedulerName", "priorityClassName", "runtimeClassName"), str),
+    }
+)
 _RUNNING_MARKS = frozenset({"replicas", "instances", "command", "args", "script", "source"})  # beside an `image`
 _RESOURCE_NAME = re.compile(r"cpus?|cores|memory|hugepages-.+|(.+/)?gpus?", re.IGNORECASE)
 

@@ -38,7 +38,7 @@ type Workloads = Mapping[tuple[str, str], Level]  # by kind and name
 _FLINK_MAIN = "flink-main-container"
 _SPARK = "sparkoperator.k8s.io"
 _SPARK_MEMORY = re.compile(r"([0-9]{1,12})(?:([kmgt])i?b?)?")
-_SPARK_UNITS_KIB = {"k": 1, "m": 1 << 10, "g": 1 << 20, "t": 1 << 30}
+_SPARK_UNITS_KIB = frozendict(k=1, m=1 << 10, g=1 << 20, t=1 << 30)
 _MIN_SPARK_OVERHEAD_MIB = 384
 _SCHEDULING_FIELDS = ("nodeSelector", "affinity", "tolerations")
 _ROLES = ("headGroupSpec", "workerGroupSpecs", "replicatedJobs", "leaderWorkerTemplate", "workerTemplate", "cliques")

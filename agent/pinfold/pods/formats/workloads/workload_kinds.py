@@ -40,19 +40,21 @@ _KNATIVE_MINIMUMS = tuple(
 )
 _QOS_RULE = "one container without equal requests and limits makes a pod Burstable, without exclusive CPUs"
 # by API group; a kind or a part of the template's path may follow
-_ADDITIONS = {
-    (RAY, "workerGroupSpecs"): "KubeRay adds the init container wait-gcs-ready, with equal requests and limits",
-    ("kubeflow.org", "pytorchReplicaSpecs.Worker"): "the training operator adds the init container init-pytorch, "
-    "by default with unequal requests and limits, if the job has a Master",
-    (
-        TRAINER,
-        "Runtime",
-    ): "a TrainJob can replace the resources and the number of nodes, and plugins can add containers",
-    (KNATIVE, ""): "Knative adds the sidecar queue-proxy, by default without limits",
-    (KSERVE, ""): "KServe can add default resources, the init container storage-initializer, and sidecars",
-    ("argoproj.io", "Workflow"): "Argo adds the containers init and wait, by default without limits",
-    ("grove.io", ""): "Grove adds an init container to a clique that starts after another",
-}
+_ADDITIONS = frozendict(
+    {
+        (RAY, "workerGroupSpecs"): "KubeRay adds the init container wait-gcs-ready, with equal requests and limits",
+        ("kubeflow.org", "pytorchReplicaSpecs.Worker"): "the training operator adds the init container init-pytorch, "
+        "by default with unequal requests and limits, if the job has a Master",
+        (
+            TRAINER,
+            "Runtime",
+        ): "a TrainJob can replace the resources and the number of nodes, and plugins can add containers",
+        (KNATIVE, ""): "Knative adds the sidecar queue-proxy, by default without limits",
+        (KSERVE, ""): "KServe can add default resources, the init container storage-initializer, and sidecars",
+        ("argoproj.io", "Workflow"): "Argo adds the containers init and wait, by default without limits",
+        ("grove.io", ""): "Grove adds an init container to a clique that starts after another",
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,14 +50,16 @@ _ICON = f"data:image/svg+xml;base64,{base64.b64encode(_ICON_SVG.encode()).decode
 _SCRIPT_HASH = base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()
 
 # Only the page's own script may run, and it may connect only to the agent. Pod-controlled text is escaped as well.
-HEADERS = {
-    "Content-Security-Policy": (
-        f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'unsafe-inline'; img-src data:; "
-        "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    ),
-    "Referrer-Policy": "no-referrer",
-    "X-Frame-Options": "DENY",
-}
+HEADERS = frozendict(
+    {
+        "Content-Security-Policy": (
+            f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'unsafe-inline'; img-src data:; "
+            "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        ),
+        "Referrer-Policy": "no-referrer",
+        "X-Frame-Options": "DENY",
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,9 +221,9 @@ def _render_repaired_drift(messages: Sequence[str]) -> str:
 
 _LEGEND_PODS = 12  # with more pods, the pod table is their legend
 _EXPANDED_NUMA_ITEMS = 16  # with more NUMA nodes and allocations than this in all, their lists are collapsed
-_LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
-_USE_LEGEND = {"awaited": "amber outline: set aside for a resize", "idle": "faded and struck out: idle SMT sibling"}
-_MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference not measured"}
+_LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = frozendict(disturbed="alarm", unknown="doubt")
+_USE_LEGEND = frozendict(awaited="amber outline: set aside for a resize", idle="faded and struck out: idle SMT sibling")
+_MARK_LEGEND = frozendict(alarm="red corner: interference detected", doubt="grey corner: interference not measured")
 
 
 def _render_topology(content: PageContent) -> str:

@@ -54,7 +54,7 @@ _read_fixture = cache(read_files)
 
 def dump_yaml(*documents: object) -> str:
     """Like `yaml.safe_dump_all`, but with libyaml, which is several times as fast."""
-    return yaml.dump_all(documents, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper))
+    return yaml.dump_all(documents, Dumper=yaml.CSafeDumper)
 
 
 def remove_atomically(directory: Path) -> None:

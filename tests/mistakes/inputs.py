@@ -23,7 +23,6 @@ PAGES = (
     ROOT / "examples/kubernetes/README.md",
 )
 EXAMPLES = (*sorted((ROOT / "examples").rglob("*.yaml")), files("pinfold.tools.examples") / "queues.yaml")
-_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _HERE_DOCUMENT = re.compile(r"^([^\n]*)<<'?END'?[^\n]*\n(.*?)^END$", re.MULTILINE | re.DOTALL)
 _ECHO = re.compile(r"echo '([^']+)' > (\S+)")
 _COMMAND = re.compile(r"(?:^\s*|[|&;]\s*|\s--\s+|sudo |bin/)pinfold\s+(?=[a-z])([^|&;>#]*)")
@@ -32,7 +31,7 @@ _SET = re.compile(r"--set(?:-string)?[ =](\S+)")
 
 def parse(text: str) -> list[Any]:
     with suppress(yaml.YAMLError):
-        return list(yaml.load_all(text, _LOADER))
+        return list(yaml.load_all(text, yaml.CSafeLoader))
     return []
 
 

@@ -19,7 +19,7 @@ WEBHOOK = EXAMPLES / "queues-webhook.yaml"
 
 
 def documents(path: Path) -> list[dict[str, Any]]:
-    return list(yaml.load_all(path.read_text(), Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
+    return list(yaml.load_all(path.read_text(), Loader=yaml.CSafeLoader))
 
 
 def of_kind(kind: str) -> Any:

@@ -235,7 +235,6 @@ def resolve(text: str) -> bool | int | float | str | None:
     return text
 
 
-_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _TAG = "tag:yaml.org,2002:"
 _TEXT_TAGS = {"!", _TAG + "str"}
 _ALLOWED_TAGS = {_TAG + name for name in ("int", "float", "bool", "null", "map", "seq")} | _TEXT_TAGS
@@ -294,7 +293,7 @@ def _parse_yaml_events(
         else None
     )
     try:
-        for event in yaml.parse(text, Loader=_LOADER):
+        for event in yaml.parse(text, Loader=yaml.CSafeLoader):
             if check is not None:
                 check.check_event(event, is_key=builder.expects_key)
             builder.add_event(event)

@@ -66,7 +66,7 @@ class Printer:
         elif self.output == "json":
             print_document(json.dumps(value, indent=4))
         elif self.output == "yaml":
-            print_document(yaml.dump(value, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False))
+            print_document(yaml.dump(value, Dumper=yaml.CSafeDumper, sort_keys=False))
         else:
             print_document(_render_with_kubectl(value, self.output), end_line=False)
 

@@ -54,7 +54,9 @@ IMPURE = {
 }  # fmt: skip
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 # ruff's formatter puts each statement on a line of its own.
-IMPORT = re.compile(r"^ *(from [\w.]+ import (?:\([^)]*\)|.*)|import [\w.]+(?: as \w+)?(?:  #.*)?$)", re.MULTILINE)
+IMPORT = re.compile(
+    r"^ *(?:lazy )?(from [\w.]+ import (?:\([^)]*\)|.*)|import [\w.]+(?: as \w+)?(?:  #.*)?$)", re.MULTILINE
+)
 
 
 @cache
@@ -64,7 +66,7 @@ def list_modules() -> list[str]:
 
 @cache
 def list_imported_names(module: str) -> list[str]:
-    """Return the full name of everything that a module imports, also inside functions and for type checking."""
+    """Return the full name of everything that a module imports, also lazily."""
     found = []
     statements = IMPORT.findall((SOURCE / module).read_text(encoding="utf-8"))  # cheaper than parsing the module
     for node in ast.parse("\n".join(statements)).body:

@@ -9,7 +9,7 @@ import yaml
 from click.testing import CliRunner
 
 from pinfold import __version__
-from pinfold.commands.declarations.config import check
+from pinfold.commands.config.command import check
 from release.chart import CHART, ROOT
 from tests.chart.helm import helm, objects_by_name
 from tests.harness.agents import TWO_SOCKETS

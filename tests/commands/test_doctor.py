@@ -8,7 +8,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.doctor import command
+from pinfold.commands.doctor import command
 from tests.enforcement.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.enforcement.runtime.sandbox_runtime import sandbox_runtime
 from tests.harness.agents import TWO_SOCKETS

@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from pinfold import __version__
 from pinfold.checkpoints.formats.state import SCHEMA, encode
 from pinfold.checkpoints.store import StateStore
-from pinfold.commands.declarations.config import check
-from pinfold.commands.declarations.doctor import command
+from pinfold.commands.config.command import check
+from pinfold.commands.doctor import command
 from pinfold.config.load import LoadedConfig, load
 from pinfold.config.schema import Config
 from pinfold.errors import AgentError

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.doctor import command
+from pinfold.commands.doctor import command
 from pinfold.daemon.control.client import ControlClient
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.parts.device_plugin.directory import PluginDirectory

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from click.testing import CliRunner, Result
 
-from pinfold.commands.declarations.host_services import command
+from pinfold.commands.host_services import command
 from pinfold.config.load import ConfigError
 from pinfold.isolation.service_drop_ins import FILE_NAME, HOST_UNITS, MARK
 from pinfold.model.cpuset import CPUSet

@@ -105,3 +105,22 @@ def test_command_imports_only_what_it_needs(tmp_path, words, status, limit, unne
     assert result.returncode == status, result.stdout
     assert not {"grpc", "google", "urllib3", "rich", *unneeded}.intersection(packages)
     assert packages.count("pinfold") <= limit
+
+
+@pytest.mark.parametrize(
+    ("module", "used_before"),
+    [("uninstall", "read_config Removal"), ("exec", "detect_container_engine run_in_cgroups Process")],
+)
+def test_command_that_outlasts_the_installation_has_nothing_left_to_load(module, used_before):
+    """`uninstall` deletes the program, and an upgrade can replace it while the command of `exec` runs."""
+    program = f"""
+import inspect, sys
+from pinfold.commands import {module} as module
+
+for name in {used_before.split()}:
+    getattr(module, name)
+before = set(sys.modules)
+inspect.getmembers(module)  # resolves the other lazy imports
+print(*set(sys.modules) - before)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == []

@@ -2,7 +2,7 @@
 
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.pause import command
+from pinfold.commands.pause import command
 from tests.harness.agents import running
 
 

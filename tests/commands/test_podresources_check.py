@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.podresources import command
+from pinfold.commands.podresources import command
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import MemoryBlock

@@ -5,8 +5,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from pinfold.commands import status
 from pinfold.commands.common import pod_arguments as pods
-from pinfold.commands.declarations import explain, status
+from pinfold.commands.explain import command as explain
 from pinfold.enforcement.cgroups.errors import CgroupError
 from pinfold.errors import AgentError
 from tests.harness.service_node import Node

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.config import check
+from pinfold.commands.config.command import check
 from pinfold.config.load import ConfigError, load
 from pinfold.config.schema import Config
 from pinfold.model.cpuset import CPUSet

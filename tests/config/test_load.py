@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from pinfold.commands.common.options import parse_config_overrides
-from pinfold.commands.declarations.config import command
+from pinfold.commands.config.command import command
 from pinfold.config.load import ConfigError, LoadedConfig, load
 from pinfold.config.resolve.managers import compute_reserved_resources
 from pinfold.config.schema import Config

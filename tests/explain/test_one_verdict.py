@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from pinfold.checkpoints.store import NAME
 from pinfold.client import connect
-from pinfold.commands.declarations import explain
+from pinfold.commands.explain import command as explain
 from pinfold.daemon.control.server import ControlServer
 from pinfold.daemon.enforce.passes import Enforcement
 from pinfold.daemon.inbox import ChangedInput

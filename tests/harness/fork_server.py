@@ -9,6 +9,7 @@ import atexit
 import contextlib
 import gc
 import importlib
+import inspect
 import json
 import os
 import runpy
@@ -23,7 +24,7 @@ PRELOADED = (
     "pinfold.commands.gather",
     "pinfold.commands.replay",
     "pinfold.commands.run.command",
-    "pinfold.commands.queues.serve",
+    "pinfold.commands.queues.command",
     "pinfold.commands.scheduler_extender",
     "pinfold.startup.run",
     "pinfold.occupancy.delivery.pod_annotations",
@@ -93,7 +94,9 @@ def main() -> None:
     atexit.register(_exit_without_freeing, status)  # runs after the threads have ended, and after pinfold's handlers
     gc.disable()
     for name in PRELOADED:
-        importlib.import_module(name)
+        module = importlib.import_module(name)
+        if name.startswith("pinfold.commands."):
+            inspect.getmembers(module)  # resolves its lazy imports
     sys.modules["pinfold.model.text.kubelet_texts"].write_sentences(
         ""
     )  # compiles patterns, which is a fifth of a start

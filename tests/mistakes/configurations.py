@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from pinfold.commands.declarations.config import check
+from pinfold.commands.config.command import check
 from pinfold.config.load import load
 from pinfold.config.resolve.ineffective import find_path_mistakes
 from pinfold.config.resolve.sources import build_connection_settings

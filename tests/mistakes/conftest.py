@@ -3,7 +3,9 @@ from functools import partial
 
 import pytest
 
+from pinfold.commands.checkpoint import importing
 from pinfold.commands.common import agent_discovery
+from pinfold.commands.run import command as run_command
 from pinfold.config import load, misplaced
 from tests.mistakes.verdicts import check_mistakes
 
@@ -12,7 +14,13 @@ from tests.mistakes.verdicts import check_mistakes
 def no_host(tmp_path, monkeypatch):
     """Keep the commands from the configuration, the agent and the kubelet of the machine that runs the tests."""
     monkeypatch.chdir(tmp_path)
-    for module in (load, misplaced):
+    for module in (
+        agent_discovery,
+        importing,
+        run_command,
+        misplaced,
+        load,
+    ):  # lazy imports first, or they keep the patch
         monkeypatch.setattr(module, "DEFAULT_PATH", tmp_path / "etc/config.yaml")
     monkeypatch.setattr("pinfold.config.resolve.kubelet.settings.fetch_kubelet_configz", lambda config: b"")
     for name in ("CONTROL_SOCKET", "PODRESOURCES_SOCKET"):

@@ -6,7 +6,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from pinfold.commands.declarations.config import check as config_check
+from pinfold.commands.config.command import check as config_check
 from tests.harness.agents import TWO_SOCKETS, Agent
 from tests.mistakes import inputs
 from tests.mistakes.changes import Mistake, make_file_mistakes, make_mistakes

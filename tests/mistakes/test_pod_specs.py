@@ -5,7 +5,7 @@ import re
 from dataclasses import replace
 from functools import cache
 
-from pinfold.commands.declarations.explain import command as explain
+from pinfold.commands.explain.command import command as explain
 from tests.harness.agents import TWO_SOCKETS
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_mistakes

@@ -361,7 +361,7 @@ def killed_at_writes() -> Any:
 
     The command runs in this process, because Python starts slowly under emulation.
     """
-    from pinfold.commands.declarations.release import command
+    from pinfold.commands.release import command
 
     sh("systemctl", "stop", "pinfold")
     seen: dict[str, Any] = {"before": host(), "runs": []}

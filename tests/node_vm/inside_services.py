@@ -149,7 +149,7 @@ def pinfold(*arguments: str) -> dict[str, str]:
     """Run `pinfold pin` or `pinfold unpin` in this process, which saves the start of Python."""
     from click.testing import CliRunner
 
-    from pinfold.commands.declarations import pin
+    from pinfold.commands.pin import command as pin
     from pinfold.errors import AgentError
 
     ran = CliRunner().invoke(getattr(pin, arguments[0]), [*arguments[1:], "--socket=/run/pinfold/control.sock"])

@@ -7,7 +7,7 @@ import threading
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.doctor import command as doctor
+from pinfold.commands.doctor import command as doctor
 from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.kubelet.merged import KubeletConfig
 from pinfold.config.load import load

@@ -2,6 +2,7 @@
 
 STATE = "pinfold_state"
 PREVIOUS_STATE = f"{STATE}.previous"
+PID = f"{STATE}.pid"
 RECOVERY = f"{STATE}.recovery"
 LAST_FAILURE = f"{STATE}.failure"
 MODE = "mode"
@@ -27,7 +28,7 @@ PREVIOUS_DECISIONS = "decisions.previous.jsonl"
 HANDED_BACK = "handed-back"
 KUBELET_BACKUPS = "kubelet-files"  # a directory
 
-# Glob patterns for all of them. The store adds a PID file, temporary files and damaged copies to the state.
+# Glob patterns for all of them. The store adds temporary files and damaged copies to the state.
 PATTERNS = (
     *(f"{STATE}*", NEXT_STATE, MODE, HOST_ISOLATION, LATE_STARTS, REPORT_EPOCH, HANDED_BACK),
     *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, INHIBITORS, INHIBITOR_ANCHOR),

@@ -114,7 +114,7 @@ def translate_write_errors(path: Path, action: str) -> Iterator[None]:
 
 
 NAME = file_names.STATE
-PID_NAME = f"{NAME}.pid"
+PID_NAME = file_names.PID
 
 _NO_HARD_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
 

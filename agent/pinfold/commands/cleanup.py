@@ -12,20 +12,24 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import click
+
 from pinfold.checkpoints import file_names
-from pinfold.checkpoints.direct_access import lock_state, read_state
-from pinfold.checkpoints.store import PID_NAME
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.commands.common.undo import explain_failure
-from pinfold.commands.release import format_release_changes
-from pinfold.config.load import load
-from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
-from pinfold.config.schema import Config, DevicePluginSection
+from pinfold.commands.common.group import CommandGroup
+from pinfold.commands.common.options import add_config_options, parse_config_overrides, require_finite
 from pinfold.errors import AgentError, BadInputError
-from pinfold.model.state import EMPTY_STATE
-from pinfold.model.text.plurals import format_count
-from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.occupancy.delivery.cleanup import (
+from pinfold.support.output import print_line
+from pinfold.support.progress import report_progress
+lazy from pinfold.checkpoints.direct_access import lock_state, read_state
+lazy from pinfold.commands.common.undo import explain_failure
+lazy from pinfold.commands.release import format_release_changes
+lazy from pinfold.config.load import load
+lazy from pinfold.config.resolve.sources import node_name, resolve_apiserver_connection
+lazy from pinfold.config.schema import Config, DevicePluginSection
+lazy from pinfold.model.state import EMPTY_STATE
+lazy from pinfold.model.text.plurals import format_count
+lazy from pinfold.model.token_resource import CPU_TOKENS
+lazy from pinfold.occupancy.delivery.cleanup import (
     AGENTS,
     CLEANUP,
     DEVICE_PLUGINS,
@@ -41,19 +45,17 @@ from pinfold.occupancy.delivery.cleanup import (
     read_node_warnings,
     remove_node_reports,
 )
-from pinfold.parts.device_plugin.directory import PluginDirectory
-from pinfold.policies.pods.required_plugins import requires_pinfold
-from pinfold.support.file_types import exists
-from pinfold.support.kube.access import AccessError
-from pinfold.support.kube.active_pods import list_active_pods, list_containers, requests_tokens
-from pinfold.support.kube.client import HTTPClient
-from pinfold.support.kube.paged_list import Object
-from pinfold.support.output import print_line
-from pinfold.support.process.own_pod import own_pod_name
-from pinfold.support.progress import report_progress
-from pinfold.support.servers.sockets import check_sockets_not_in_use
-from pinfold.tools.installation.host import Host, delete
-from pinfold.tools.installation.unpin import unpin_node
+lazy from pinfold.parts.device_plugin.directory import PluginDirectory
+lazy from pinfold.policies.pods.required_plugins import requires_pinfold
+lazy from pinfold.support.file_types import exists
+lazy from pinfold.support.kube.access import AccessError
+lazy from pinfold.support.kube.active_pods import list_active_pods, list_containers, requests_tokens
+lazy from pinfold.support.kube.client import HTTPClient
+lazy from pinfold.support.kube.paged_list import Object
+lazy from pinfold.support.process.own_pod import own_pod_name
+lazy from pinfold.support.servers.sockets import check_sockets_not_in_use
+lazy from pinfold.tools.installation.host import Host, delete
+lazy from pinfold.tools.installation.unpin import unpin_node
 
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
 _POLL_SECONDS = 1.0
@@ -65,7 +67,7 @@ _TERMINATION_CHARACTERS = 3500  # the kubelet and the API server's warnings both
 # The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
 # The decision log and the backups stay as records. So does the reports' epoch, which a later installation must exceed.
 _STATE_FILES = (
-    PID_NAME,
+    file_names.PID,
     file_names.MODE,
     file_names.LATE_STARTS,
     file_names.MEMORY_HOLDS,
@@ -102,7 +104,37 @@ class CleanupRejectedError(CleanupTimeoutError):
     hint = "change the policy or quota that rejects the pods, and repeat the command"
 
 
-def run_clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
+@click.group(cls=CommandGroup)
+def command() -> None:
+    """Unpin the containers on all nodes of a cluster after uninstalling pinfold.
+
+    `helm uninstall` and the manifest cleanup.yaml run these commands for you.
+
+    \b
+    Example:
+      pinfold cleanup node
+    """
+
+
+@command.command("node")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0),
+    callback=require_finite,
+    default=0,
+    help="Seconds to wait until the agent DaemonSet is deleted.",
+)
+@add_config_options
+def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
+    """Unpin all containers on this node, then delete pinfold's state and the reports it published to Kubernetes.
+
+    Unlike `pinfold release`, this does not prevent a later installation from pinning pods. Nothing is changed while the agent
+    DaemonSet exists or an agent is running. The exit status is 1 if a cgroup could not be written.
+
+    \b
+    Example:
+      pinfold cleanup node
+    """
     values = load(config, parse_config_overrides(flags)).config
     server, directory = HTTPClient(resolve_apiserver_connection(values)), Path(values.state.directory)
     deadline = time.monotonic() + timeout
@@ -234,7 +266,31 @@ def _require_agent_uninstalled(server: HTTPClient) -> None:
         raise StillInstalledError(f"pinfold is still installed: DaemonSet {', '.join(names)}")
 
 
-def run_wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
+@command.command("wait")
+@click.option("-n", "--namespace", required=True, help="The namespace of the cleanup DaemonSets.")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0),
+    callback=require_finite,
+    default=240,
+    show_default=True,
+    help="Timeout in seconds.",
+)
+@click.option(
+    "--delete-agents",
+    is_flag=True,
+    help="Delete that namespace's agent and device plugin DaemonSets first.",
+)
+@add_config_options
+def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
+    """Wait until the cleanup DaemonSets have unpinned the containers on all nodes. The exit status is 1 on timeout.
+
+    The command repeats the nodes' warnings, which name the pods to restart.
+
+    \b
+    Example:
+      pinfold cleanup wait --namespace kube-system
+    """
     values = load(config, parse_config_overrides(flags)).config
     server = HTTPClient(resolve_apiserver_connection(values))
     report_progress("waiting for the nodes")

@@ -26,34 +26,34 @@ lazy from pinfold.support.version import version_text
 COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = frozendict(
     {
         "Getting started": {
-            "demo": ("declarations.demo", "Run a short demo; no root required."),
-            "run": ("declarations.run", "Run the agent in the foreground."),
-            "status": ("declarations.status", "Show the CPUs and memory allocated to each pod."),
-            "explain": ("declarations.explain", "Show where a pod would run, or why it is rejected."),
-            "pin": ("declarations.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
-            "doctor": ("declarations.doctor", "Diagnose this node, the configuration and the agent."),
-            "docs": ("declarations.docs", "Read the manual."),
+            "demo": ("demo.command", "Run a short demo; no root required."),
+            "run": ("run.command", "Run the agent in the foreground."),
+            "status": ("status", "Show the CPUs and memory allocated to each pod."),
+            "explain": ("explain.command", "Show where a pod would run, or why it is rejected."),
+            "pin": ("pin.command:pin", "Pin a systemd service or container to exclusive CPUs."),
+            "doctor": ("doctor", "Diagnose this node, the configuration and the agent."),
+            "docs": ("docs.command", "Read the manual."),
         },
         "Inspecting the node": {
-            "topology": ("declarations.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
-            "podresources": ("declarations.podresources", "Query the PodResources API as a monitoring agent does."),
-            "occupancy": ("declarations.occupancy", "Show what pods occupy, including pending resizes."),
+            "topology": ("topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
+            "podresources": ("podresources", "Query the PodResources API as a monitoring agent does."),
+            "occupancy": ("occupancy.command", "Show what pods occupy, including pending resizes."),
         },
         "Host workloads": {
-            "unpin": ("declarations.pin:unpin", "Undo `pinfold pin`."),
-            "exec": ("declarations.exec", "Run a command on the CPUs and memory of a container."),
-            "host-services": ("declarations.host_services", "Restrict the host's services to the reserved CPUs."),
+            "unpin": ("pin.command:unpin", "Undo `pinfold pin`."),
+            "exec": ("exec", "Run a command on the CPUs and memory of a container."),
+            "host-services": ("host_services", "Restrict the host's services to the reserved CPUs."),
         },
         "Managing the agent": {
-            "config": ("declarations.config", "Check, show or reload the configuration."),
-            "checkpoint": ("declarations.checkpoint", "Inspect, repair, import and export state files."),
-            "pause": ("declarations.pause", "Pause or resume exclusive allocations."),
-            "release": ("declarations.release", "Undo all CPU pinning until the agent is resumed."),
-            "uninstall": ("declarations.uninstall", "Remove pinfold and its changes from this host."),
+            "config": ("config.command", "Check, show or reload the configuration."),
+            "checkpoint": ("checkpoint.command", "Inspect, repair, import and export state files."),
+            "pause": ("pause", "Pause or resume exclusive allocations."),
+            "release": ("release", "Undo all CPU pinning until the agent is resumed."),
+            "uninstall": ("uninstall", "Remove pinfold and its changes from this host."),
         },
         "Troubleshooting": {
-            "gather": ("declarations.gather", "Collect a support bundle."),
-            "replay": ("declarations.replay", "Replay recorded decisions and compare the results."),
+            "gather": ("gather", "Collect a support bundle."),
+            "replay": ("replay", "Replay recorded decisions and compare the results."),
         },
         "Other commands": {
             "completion": ("about:completion", "Print a shell completion script."),
@@ -61,15 +61,12 @@ COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = frozendict(
             "help": ("about:usage", "Show the help for a command."),
         },
         "Optional parts (alpha; off by default)": {
-            "queues": ("declarations.queues", "Show queue quotas, check resizes and simulate reclaim."),
+            "queues": ("queues.command", "Show queue quotas, check resizes and simulate reclaim."),
         },
         "Run by the Helm chart": {
-            "scheduler-extender": (
-                "declarations.scheduler_extender",
-                "Let kube-scheduler choose nodes that can pin (alpha).",
-            ),
-            "device-plugin": ("declarations.device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
-            "cleanup": ("declarations.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
+            "scheduler-extender": ("scheduler_extender", "Let kube-scheduler choose nodes that can pin (alpha)."),
+            "device-plugin": ("device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
+            "cleanup": ("cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
         },
     }
 )

@@ -2,16 +2,19 @@
 
 import os
 import re
-import resource
 import signal
 import time
 from collections.abc import Sequence
 from pathlib import Path
+lazy import resource
 
 import click
 
 from pinfold.commands.common.lifetime import run_until_stopped
-from pinfold.daemon.control.client import (
+from pinfold.commands.common.options import add_socket_option
+from pinfold.errors import AgentError
+from pinfold.support.output import format_hint, print_line
+lazy from pinfold.daemon.control.client import (
     FINISHED,
     PREPARE,
     AgentNotRunningError,
@@ -22,20 +25,41 @@ from pinfold.daemon.control.client import (
     ExecRequest,
     RemoteError,
 )
-from pinfold.enforcement.cgroups import realtime
-from pinfold.enforcement.processes import Process
-from pinfold.errors import AgentError
-from pinfold.pins.exec_process import ExitStatus, run_in_cgroups
-from pinfold.policies.pods.host_workloads import detect_container_engine
-from pinfold.support.output import format_hint, print_line
+lazy from pinfold.enforcement.cgroups import realtime
+lazy from pinfold.enforcement.processes import Process
+lazy from pinfold.pins.exec_process import ExitStatus, run_in_cgroups
+lazy from pinfold.policies.pods.host_workloads import detect_container_engine
 
 REPORT_SECONDS = 60.0  # how long to retry reporting an init container's exit while the agent restarts
 SYSTEMD_SECONDS = 90.0  # how long to wait for a busy systemd; its own default timeout for the start of a unit
 RETRY_SECONDS = 0.5
 
 
-def run_exec(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
-    run_until_stopped()
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.argument("pod")
+@click.argument("container", metavar="[CONTAINER]")
+@click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED)
+@add_socket_option
+@click.option("-v", "--verbose", is_flag=True, help="Print the command's CPUs and memory nodes to standard error.")
+def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
+    """Run CMD as a container of a manifest pod, with that container's CPUs, memory nodes and limits.
+
+    POD is NAME or NAMESPACE/NAME. If it has only one app container, `--` can take the place of CONTAINER.
+    The command's exit status and signals are passed through. CMD keeps running if the agent
+    stops or restarts. If `pinfold exec` is terminated or killed, CMD and all its descendants are terminated. An init
+    container is complete when its command exits with status 0. For systemd services and Podman or Docker containers, use
+    `pinfold pin` instead.
+
+    If CMD exits on its own, its background processes can keep running. To use a real-time policy, set it inside the pod, as
+    with `chrt -f 1 COMMAND`.
+
+    The command's scope refuses `systemctl stop`, so use `systemctl kill` to end it.
+
+    \b
+    Examples:
+      pinfold exec web app -- ./server --port 8080
+      pinfold exec -v batch/job main -- sh -c 'grep allowed_list /proc/self/status'
+    """
     argv = cmd[1:] if cmd[0] == "--" else cmd  # click keeps "--" because option parsing stops at POD
     container = "" if container == "--" else container
     if not argv:
@@ -56,6 +80,7 @@ def run_exec(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbo
             _print_allocation(request, granted[0])
         return granted[0].cgroups
 
+    run_until_stopped()
     ended = run_in_cgroups(request_container_cgroups, argv)
     _report_exit(client, granted[0], ended)
     if ended.exit_code and re.search(r"\bchrt\b", " ".join(argv)) and realtime.forbids_realtime_in_cgroups():

@@ -1,55 +1,58 @@
 """`pinfold gather`: collects a support bundle."""
 
-import json
-import os
-import platform
-import re
-import secrets
-import shlex
-import sys
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from importlib import metadata
 from pathlib import Path
-from typing import Any
+lazy import secrets
+lazy import shlex
 
 import click
 from click.core import ParameterSource
 
 from pinfold import __version__
-from pinfold.checkpoints import file_names
-from pinfold.checkpoints.formats.state import MAX_BYTES as MAX_STATE_BYTES
-from pinfold.checkpoints.formats.state import decode, encode
-from pinfold.checkpoints.store import NAME
-from pinfold.commands.common.agent_discovery import find_config
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.config.load import load
-from pinfold.config.resolve.kubelet.version import apply_node_version, read_saved_version
-from pinfold.config.schema import Config
-from pinfold.daemon.control.client import ControlClient
-from pinfold.errors import AgentError
-from pinfold.pods.device_locality import capture_device_files
+from pinfold.commands.common.options import add_config_options, add_socket_option, parse_config_overrides
 from pinfold.support.display.terminal_text import unwrapped
-from pinfold.support.file_types import exists
 from pinfold.support.output import print_line
-from pinfold.support.parsing.json_text import compact
-from pinfold.support.process.own_pod import own_pod_name
-from pinfold.tools.support_bundle.archive import CONFIG, DECISIONS, SupportArchive
-from pinfold.tools.support_bundle.decisions import redact_record
-from pinfold.tools.support_bundle.redaction import Redaction
-from pinfold.topology.display.encoding import render_json
-from pinfold.topology.sysfs.capture import capture_topology_files
-from pinfold.topology.sysfs.reader import read_topology
-
-_MAC_ADDRESS_IN_NAME = re.compile(r"/[a-z]{2}x[0-9a-f]{12}")  # systemd.net-naming-scheme(7)
-_PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psutil", "pydantic", "pyudev", "PyYAML")
+lazy from pinfold.commands.common.agent_discovery import find_config
+lazy from pinfold.config.load import load
+lazy from pinfold.support.process.own_pod import own_pod_name
+lazy from pinfold.tools.support_bundle.archive import SupportArchive
+lazy from pinfold.tools.support_bundle.collector import BundleCollector
+lazy from pinfold.tools.support_bundle.redaction import Redaction
 
 
-def run_gather(
+@click.command()
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path),
+    help="The archive to create.  [default: pinfold-gather-TIME.tar.gz]",
+)
+@add_config_options
+@add_socket_option
+@click.option(
+    "--max-bytes",
+    type=click.IntRange(min=1 << 16),
+    default=16 << 20,
+    show_default=True,
+    help="Maximum size of the bundle before compression.",
+)
+@click.option("--no-redact", is_flag=True, help="Keep the names of pods, namespaces and containers.")
+def command(
     output: Path | None, config: Path | None, flags: tuple[str, ...], socket: Path, max_bytes: int, no_redact: bool
 ) -> int:
+    """Collect a support bundle with the machine's topology, the configuration, the state and recent decisions.
+
+    The names of pods, namespaces and containers are replaced with pseudonyms. Labels and annotations are omitted, except
+    those that affect the choice of CPUs. `pinfold replay --check`, `pinfold topology --sysroot` and `pinfold explain --sysroot`
+    can read the bundle. The agent does not need to be running.
+
+    \b
+    Examples:
+      pinfold gather
+      pinfold gather -o /tmp/support.tar.gz --no-redact
+    """
     now = datetime.now(UTC)
     path = output or Path(f"pinfold-gather-{now:%Y%m%d-%H%M%S}.tar.gz")
     loaded = load(find_config(config), parse_config_overrides(flags))
@@ -57,7 +60,7 @@ def run_gather(
     if origin is ParameterSource.DEFAULT or (origin is ParameterSource.ENVIRONMENT and (config or flags)):
         socket = Path(loaded.config.control.socket)
     archive = SupportArchive(max_bytes)
-    collector = _BundleCollector(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))
+    collector = BundleCollector(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))
     collector.collect(socket)
     about = {"pinfold": __version__, "time": now.isoformat(timespec="seconds"), "redacted": not no_redact}
     contents = archive.write(path, about, int(time.time()))
@@ -73,93 +76,3 @@ def run_gather(
             unwrapped(f"to download it: kubectl -n {namespace} exec {pod_name} -c pinfold -- cat {source} > {target}")
         )
     return 0
-
-
-@dataclass(slots=True)
-class _BundleCollector:
-    """Collects the files of a support bundle. A file that cannot be read is listed as skipped."""
-
-    archive: SupportArchive
-    config: Config
-    redaction: Redaction | None  # None disables redaction
-
-    def collect(self, socket: Path) -> None:
-        self._add_file("versions.json", lambda: _encode_json(_collect_versions()))
-        self._add_file(CONFIG, lambda: _encode_json(self._dump_config()))
-        self._add_file(NAME, self._read_state_file)
-        self._add_file("status.json", lambda: _encode_json(self._fetch_agent_status(socket)))
-        self._add_file("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
-        for name, content in capture_topology_files(Path(self.config.node.root)):
-            self.archive.add(name, content)
-        self._add_devices()
-        self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
-
-    def _add_devices(self) -> None:
-        try:
-            for name, content in capture_device_files(Path(self.config.node.root)):
-                if self.redaction is None or not _MAC_ADDRESS_IN_NAME.search(name):
-                    self.archive.add(name, content)
-        except AgentError as error:  # its path can contain a MAC address
-            redacted = "a device's file in sysfs cannot be read; `pinfold topology` names it"
-            self.archive.left_out["devices"] = str(error) if self.redaction is None else redacted
-
-    def _add_file(self, name: str, read_content: Any) -> None:
-        try:
-            self.archive.add(name, read_content())
-        except (
-            AgentError,
-            OSError,
-            ValueError,
-            KeyError,
-            TypeError,
-        ) as error:  # a damaged file can raise any of these
-            self.archive.left_out[name] = str(error)
-
-    def _dump_config(self) -> Any:
-        values = apply_node_version(self.config, read_saved_version(self.config)).model_dump(mode="json")
-        return values if self.redaction is None else self.redaction.config(values)
-
-    def _read_state_file(self) -> bytes:
-        with (Path(self.config.state.directory) / NAME).open("rb") as stream:
-            data = stream.read(MAX_STATE_BYTES)
-        return data if self.redaction is None else encode(self.redaction.state(decode(data)))
-
-    def _fetch_agent_status(self, socket: Path) -> Any:
-        status = ControlClient(socket, any_version=True).call("status", {})
-        return status if self.redaction is None else self.redaction.status(status)
-
-    def _read_decision_logs(self) -> bytes:
-        """Return the current decision log, preceded by the previous log if the bundle has room for both."""
-        files = [
-            b"".join(self._read_decision_records(name))
-            for name in (file_names.PREVIOUS_DECISIONS, file_names.DECISIONS)
-        ]
-        whole = b"".join(files)
-        return whole if len(whole) <= self.archive.remaining_bytes else files[1]
-
-    def _read_decision_records(self, name: str) -> Iterator[bytes]:
-        path = Path(self.config.state.directory) / name
-        if not exists(path):
-            return
-        with path.open("rb") as stream:
-            for line in stream:
-                if self.redaction is None:
-                    yield line
-                elif line.endswith(b"\n"):  # skip a last line that is truncated or still being written
-                    yield compact(redact_record(self.redaction, json.loads(line))).encode() + b"\n"
-
-
-def _encode_json(value: object) -> bytes:
-    return json.dumps(value, indent=1).encode()
-
-
-def _collect_versions() -> Mapping[str, object]:
-    uname = os.uname()
-    return {
-        "pinfold": __version__,
-        "python": sys.version,
-        "kernel": f"{uname.sysname} {uname.release} {uname.version}",
-        "machine": uname.machine,
-        "libc": " ".join(platform.libc_ver()),
-        "packages": {name: metadata.version(name) for name in _PACKAGES},
-    }

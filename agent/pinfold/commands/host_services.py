@@ -5,30 +5,33 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.commands.common.undo import undo_on_failure
-from pinfold.config.load import ConfigError, load
-from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
-from pinfold.config.resolve.kubelet.settings import kubelet_cgroup_root
-from pinfold.config.resolve.managers import manager_config
-from pinfold.config.schema import Config
-from pinfold.daemon.control.client import ControlClient
-from pinfold.daemon.pins.confined_units import read_confined_units
-from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+import click
+
+from pinfold.commands.common.options import add_config_options, parse_config_overrides
 from pinfold.errors import BadInputError
-from pinfold.isolation.rules.cpus import workload_cgroups
-from pinfold.isolation.service_drop_ins import HOST_UNITS, MARK, drop_ins, every_path, host_unit_of
-from pinfold.model.cpuset import CPUSet
-from pinfold.model.text.plurals import format_count, format_cpus
-from pinfold.pins import drop_in_files
-from pinfold.pins.drop_in_files import FileAction, FileChange
-from pinfold.policies.host_units.conflicts import PROCESS, is_system_service
-from pinfold.policies.managers import start
 from pinfold.support.display.terminal_text import unwrapped
 from pinfold.support.output import print_document, print_line, print_lines
-from pinfold.support.process.own_pod import hint_for_deployment, own_pod_name
-from pinfold.topology.discovery import policy_machine
-from pinfold.topology.sysfs.reader import read_topology
+lazy from pinfold.commands.common.undo import undo_on_failure
+lazy from pinfold.config.load import ConfigError, load
+lazy from pinfold.config.resolve.cgroups import parse_parent_cgroup_path
+lazy from pinfold.config.resolve.kubelet.settings import kubelet_cgroup_root
+lazy from pinfold.config.resolve.managers import manager_config
+lazy from pinfold.config.schema import Config
+lazy from pinfold.daemon.control.client import ControlClient
+lazy from pinfold.daemon.pins.confined_units import read_confined_units
+lazy from pinfold.enforcement.cgroups.hierarchy import detect_hierarchy
+lazy from pinfold.isolation.rules.cpus import workload_cgroups
+lazy from pinfold.isolation.service_drop_ins import HOST_UNITS, MARK, drop_ins, every_path, host_unit_of
+lazy from pinfold.model.cpuset import CPUSet
+lazy from pinfold.model.text.plurals import format_count, format_cpus
+lazy from pinfold.pins import drop_in_files
+lazy from pinfold.pins.drop_in_files import FileAction, FileChange
+lazy from pinfold.policies.host_units.conflicts import PROCESS, is_system_service
+lazy from pinfold.policies.managers import start
+lazy from pinfold.support.process.own_pod import hint_for_deployment, own_pod_name
+lazy from pinfold.tools.installation.boot import isolate_before_services
+lazy from pinfold.topology.discovery import policy_machine
+lazy from pinfold.topology.sysfs.reader import read_topology
 
 _IN_POD_HINT = "add the drop-in files to the node's image or configuration management"
 _NEXT_STEP_V2 = (
@@ -41,9 +44,45 @@ _NEXT_STEP_V1 = (
 )
 
 
-def run_host_services(
-    config: Path | None, flags: tuple[str, ...], mode: str, shared: bool, directory: Path, output: str
-) -> int:
+@click.command()
+@add_config_options
+@click.option(
+    "--plan", "mode", flag_value="plan", default="plan", help="Show the drop-in files without writing them (default)."
+)
+@click.option("--apply", "mode", flag_value="apply", help="Write the drop-in files.")
+@click.option("--remove", "mode", flag_value="remove", help="Remove the drop-in files.")
+@click.option("--at-boot", "mode", flag_value="boot", hidden=True)  # for pinfold-boot.service
+@click.option(
+    "--shared",
+    is_flag=True,
+    help="Also let host services use the CPUs of the current shared pool. Requires a running agent.",
+)
+@click.option(
+    "--directory",
+    type=click.Path(path_type=Path),
+    default=Path("/etc/systemd"),
+    help="The systemd configuration directory.  [default: /etc/systemd]",
+)
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool, directory: Path, output: str) -> int:
+    """Restrict this host's services, sessions and virtual machines to the reserved CPUs, using systemd drop-ins.
+
+    On cgroup v2, this sets AllowedCPUs= for system.slice, user.slice, machine.slice and init.scope. On cgroup v1, it sets
+    CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent, and prints
+    the commands that make its changes take effect.
+
+    On cgroup v1, the change applies only to services that start after `systemctl daemon-reexec`. On cgroup v2, if a unit's own
+    CPUs include no reserved CPU, its whole slice keeps them. The CPUs that --shared adds can still become exclusive later. In
+    the agent's pod, the command can only print the drop-ins.
+
+    \b
+    Examples:
+      pinfold host-services
+      pinfold host-services --apply
+      pinfold host-services --remove
+    """
+    if mode == "boot":
+        return isolate_before_services()
     if mode != "plan" and own_pod_name() is not None and not os.access(directory, os.W_OK):
         raise BadInputError(
             f"{directory}: this pod cannot change the node's systemd configuration",

@@ -4,13 +4,33 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from pinfold.commands.common.options import select_agent_to_change
-from pinfold.daemon.control.client import ControlClient, RemoteError
-from pinfold.model.text.plurals import format_count
+import click
+
+from pinfold.commands.common.options import add_socket_option, select_agent_to_change
 from pinfold.support.output import print_line
+lazy from pinfold.daemon.control.client import ControlClient, RemoteError
+lazy from pinfold.model.text.plurals import format_count
 
 
-def run_pause(off: bool, socket: Path) -> int:
+@click.command()
+@click.option(
+    "--off", is_flag=True, help="Resume allocation. After `pinfold release --apply`, this also pins all pods again."
+)
+@add_socket_option
+def command(off: bool, socket: Path) -> int:
+    """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
+
+    The pause persists across agent restarts. During the pause, new pods that request exclusive CPUs do not get them: pods
+    from manifest files wait, and Kubernetes pods are unplaced. They wait or run in the shared pool, as
+    enforcement.unplaced says.
+
+    On cgroup v1 without the chart, set enforcement.runtimeEndpoint before you resume a released node, or resizes can fail.
+
+    \b
+    Examples:
+      pinfold pause
+      pinfold pause --off
+    """
     client = ControlClient(select_agent_to_change(socket))
     before = _read_status(client)
     client.call("pause", {"on": not off})

@@ -2,13 +2,19 @@
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
+lazy from dataclasses import replace
 
-from pinfold.model.text.byte_sizes import format_bytes
-from pinfold.model.text.plurals import join_names
-from pinfold.podresources.client import (
+import click
+
+from pinfold.commands.common.agent_discovery import find_podresources_socket
+from pinfold.commands.common.group import CommandGroup
+from pinfold.commands.common.options import DetectedOption, add_namespace_option, require_finite
+from pinfold.support.output import add_output_option, print_result, terminal_width
+lazy from pinfold.model.text.byte_sizes import format_bytes
+lazy from pinfold.model.text.plurals import join_names
+lazy from pinfold.podresources.client import (
     PodNotFoundError,
     PodResourcesResponses,
     explain_missing_cpus,
@@ -17,15 +23,55 @@ from pinfold.podresources.client import (
     parse_cpu_ids,
     query,
 )
-from pinfold.pods.formats.pod_names import full_names
-from pinfold.proto import podresources_v1_pb2 as v1
-from pinfold.support.display.table import TableLayout, table_lines
-from pinfold.support.output import print_result, terminal_width
+lazy from pinfold.pods.formats.pod_names import full_names
+lazy from pinfold.proto import podresources_v1_pb2 as v1
+lazy from pinfold.support.display.table import TableLayout, table_lines
 
 _MAX_LISTED = 5  # maximum number of containers listed per reason; -o json includes all
 
 
-def run_check(pod: str | None, namespace: str | None, path: Path, output: str, timeout: float) -> None:
+@click.group(cls=CommandGroup)
+def command() -> None:
+    """Query the PodResources API as a monitoring agent does.
+
+    \b
+    Example:
+      pinfold podresources check
+    """
+
+
+@command.command()
+@click.argument("pod", required=False)
+@add_namespace_option
+@click.option(
+    "--socket",
+    "path",
+    type=click.Path(path_type=Path, readable=False),
+    cls=DetectedOption,
+    default=find_podresources_socket,
+    help="The PodResources socket of pinfold or of a kubelet.  [default: auto-detected]",
+)
+@add_output_option("wide")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0.1),
+    callback=require_finite,
+    default=5.0,
+    show_default=True,
+    help="Timeout for each call, in seconds.",
+)
+def check(pod: str | None, namespace: str | None, path: Path, output: str, timeout: float) -> None:
+    """Show what a PodResources client receives, and explain empty fields.
+
+    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown. The exit status is 1 if the pod is not
+    found or not active.
+
+    \b
+    Examples:
+      pinfold podresources check
+      pinfold podresources check team-a/trainer
+      pinfold podresources check --socket /var/lib/kubelet/pod-resources/kubelet.sock -o json
+    """
     seen = _query_pods(path, pod, namespace, timeout)
     print_result(
         output,

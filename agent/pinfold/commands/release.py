@@ -5,34 +5,62 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from pinfold.checkpoints import file_names
-from pinfold.commands.common.agent_discovery import find_config
+import click
+
 from pinfold.commands.common.options import (
+    add_config_options,
+    add_socket_option,
     parse_config_overrides,
     select_agent_to_change,
 )
-from pinfold.daemon.control.client import AgentNotRunningError, AgentVersionError, ControlClient
 from pinfold.errors import AgentError, BadInputError
-from pinfold.model.eviction import CANCEL_REASON
-from pinfold.model.state import EMPTY_STATE
-from pinfold.model.text.plurals import format_count
-from pinfold.support.file_types import is_dir
 from pinfold.support.output import print_result
+lazy from pinfold.checkpoints import file_names
 lazy from pinfold.checkpoints.direct_access import read_state
 lazy from pinfold.checkpoints.mode import Mode, ModeFile
 lazy from pinfold.checkpoints.store import StateStore
+lazy from pinfold.commands.common.agent_discovery import find_config
 lazy from pinfold.commands.pin.evictions import list_saved_units
 lazy from pinfold.config.load import load
+lazy from pinfold.daemon.control.client import AgentNotRunningError, AgentVersionError, ControlClient
 lazy from pinfold.daemon.release_cleanup import withdraw_pod_annotations
 lazy from pinfold.enforcement.cgroups.systemd.client import SystemdBus
+lazy from pinfold.model.eviction import CANCEL_REASON
+lazy from pinfold.model.state import EMPTY_STATE
+lazy from pinfold.model.text.plurals import format_count
 lazy from pinfold.parts.teams.evictions_file import EvictionsFileError
 lazy from pinfold.parts.teams.offline_return import EvictedServices
+lazy from pinfold.support.file_types import is_dir
 lazy from pinfold.tools.installation.unpin import unpin_node
 
 _RUNTIME_SECONDS = 120.0  # the agent may update many containers through the runtime, or wait for it in vain
 
 
-def run_release(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
+@click.command()
+@click.option(
+    "--plan", "mode", flag_value="plan", default="plan", help="Show the changes without applying them (default)."
+)
+@click.option("--apply", "mode", flag_value="apply", help="Apply the changes, and stop allocating exclusive CPUs.")
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+@add_socket_option
+@add_config_options
+def command(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
+    """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
+
+    If the agent is running, it applies the changes and keeps its state, so that `pinfold pause --off` can pin the pods again.
+    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself,
+    and its annotations of pods. Evicted services are started. The exit status is 1 if a cgroup could not be written.
+    To remove pinfold and its pins from a host, use `pinfold uninstall`.
+
+    With --config, the command acts on that file's agent, unless --socket or PINFOLD_SOCKET names another.
+
+    If the state directory's disk is full, the command unpins nothing, and exits with 3.
+
+    \b
+    Examples:
+      pinfold release --plan
+      systemctl disable --now pinfold && pinfold release --apply
+    """
     socket = select_agent_to_change(socket, config, flags)
     try:
         result = _release_with_agent(socket, apply=mode == "apply")

@@ -1,21 +1,23 @@
 """`pinfold replay`: replays recorded decisions."""
 
-import gzip
 import io
 import json
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, cast
+lazy import gzip
+lazy import zlib
+
+import click
 
 from pinfold.errors import BadInputError
-from pinfold.model.text.byte_sizes import format_size
-from pinfold.model.text.plurals import format_count
 from pinfold.support.output import open_standard_input, print_document, print_line
 from pinfold.support.progress import report_progress
-from pinfold.tools.replay.check import Tally, check
-from pinfold.tools.replay.runner import MAX_LINE_BYTES, Context, answers
-from pinfold.tools.support_bundle.archive import is_support_archive, open_decision_log
+lazy from pinfold.model.text.byte_sizes import format_size
+lazy from pinfold.model.text.plurals import format_count
+lazy from pinfold.tools.replay.check import Tally, check
+lazy from pinfold.tools.replay.runner import MAX_LINE_BYTES, Context, answers
+lazy from pinfold.tools.support_bundle.archive import is_support_archive, open_decision_log
 
 # Beyond these limits, the input is of another kind, and may never end.
 MAX_SKIPPED_BYTES = 256 << 20
@@ -53,7 +55,32 @@ def _open_record_file(path: Path) -> BinaryIO:
     return cast(BinaryIO, gzip.open(path)) if path.suffix == ".gz" else path.open("rb")
 
 
-def run_replay(files: tuple[str, ...], compare: bool, profile: str) -> int:
+@click.command()
+@click.argument("files", nargs=-1, required=True, metavar="FILE...")
+@click.option(
+    "--check",
+    "compare",
+    is_flag=True,
+    help="Compare each result with the record's `want` field, and exit with status 1 if any differs.",
+)
+@click.option(
+    "--profile",
+    type=click.Choice(["0.18", "0.19", "main"]),
+    default="0.18",
+    help="The KAI-Scheduler version to follow for queue records.",
+)
+def command(files: tuple[str, ...], compare: bool, profile: str) -> int:
+    """Replay recorded decisions, and print one result per record.
+
+    FILE is a JSON Lines file, plain or gzipped, with records of the form {"kind", "id", "input", "want"}. It can also be a
+    support bundle from `pinfold gather`, or - for standard input.
+
+    \b
+    Examples:
+      pinfold replay decisions.jsonl
+      pinfold replay --check take_cpus.jsonl.gz
+      pinfold replay --check pinfold-gather-20261129-210000.tar.gz
+    """
     context = Context(profile=profile, is_checking=compare)
     tally = Tally()
     for name in files:

@@ -5,13 +5,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
+import click
+
 from pinfold.commands.common.lifetime import run_until_stopped
-from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
-from pinfold.daemon.control.client import ControlClient
-from pinfold.model.cpuset import CPUSet, union
-from pinfold.model.isolation import Isolation
-from pinfold.model.problems import UNKNOWN_POD, select_for_pods
-from pinfold.model.status_keys import (
+from pinfold.commands.common.options import add_filename_option, add_namespace_option, add_socket_option
+from pinfold.support.output import add_output_option, print_line, print_result, terminal_width
+lazy from pinfold.checkpoints.formats.evictions import describe_pending_starts
+lazy from pinfold.commands.common.pod_arguments import (
+    format_problems,
+    read_pod_names,
+    resolve_pod_name,
+    warn_of_unused_name,
+)
+lazy from pinfold.daemon.control.client import ControlClient
+lazy from pinfold.model.cpuset import CPUSet, union
+lazy from pinfold.model.isolation import Isolation
+lazy from pinfold.model.problems import UNKNOWN_POD, select_for_pods
+lazy from pinfold.model.status_keys import (
     AgentEntry,
     BlockEntry,
     ContainerEntry,
@@ -26,19 +36,20 @@ from pinfold.model.status_keys import (
     get_idle_state,
     list_marks,
 )
-from pinfold.model.text.byte_sizes import format_bytes
-from pinfold.model.text.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
-from pinfold.model.text.verdicts import format_cause
-from pinfold.pods.formats.resource_claims import describe_claimed_devices
-from pinfold.status.display.interference import (
+lazy from pinfold.model.text.byte_sizes import format_bytes
+lazy from pinfold.model.text.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
+lazy from pinfold.model.text.verdicts import format_cause
+lazy from pinfold.pods.formats.resource_claims import describe_claimed_devices
+lazy from pinfold.policies.differences import SHORTAGE_REASONS
+lazy from pinfold.status.display.interference import (
     MEASURES,
     attach_measurements_to_pods,
     format_percent,
     has_interference,
     summarize_measurement,
 )
-from pinfold.status.formats.problems import decode_problems, without_rejected_edits
-from pinfold.support.display.table import (
+lazy from pinfold.status.formats.problems import decode_problems, without_rejected_edits
+lazy from pinfold.support.display.table import (
     Cell,
     TableLayout,
     Tone,
@@ -48,9 +59,6 @@ from pinfold.support.display.table import (
     table_lines,
     toned,
 )
-from pinfold.support.output import print_line, print_result, terminal_width
-lazy from pinfold.checkpoints.formats.evictions import describe_pending_starts
-lazy from pinfold.policies.differences import SHORTAGE_REASONS
 
 WATCH_SECONDS = 1.0
 _INTERFERENCE_COLUMNS = ("INTERFERENCE", "LOST", "OTHERS", "STEAL")
@@ -77,11 +85,18 @@ _NAME_COLUMNS = ("POD", "CONTAINER")
 # the columns that a narrow terminal can omit, least important first
 _DISPENSABLE_COLUMNS = ("QOS", "AGE", "MEMORY", "CORES", "INTERFERENCE", "KERNEL", "KIND", "STATUS", "CONTAINER")
 _KERNEL_MARKS = ("notApplied", "unverified")  # pod-level problems that the KERNEL column already shows per container
-_OUTCOME_TONES = frozendict({"applied": Tone.GOOD, "not applied": Tone.BAD})
-_LEVEL_TONES = frozendict(quiet=Tone.GOOD, disturbed=Tone.BAD)
 
 
-def run_status(
+@click.command()
+@click.argument("pods", nargs=-1, metavar="[POD]...")
+@add_namespace_option
+@add_filename_option
+@click.option("--exclusive", is_flag=True, help="Show only pods with exclusive CPUs.")
+@click.option("--rejected", "--refused", "refused", is_flag=True, help="Show only rejected pods.")
+@add_output_option("wide", "name")
+@click.option("-w", "--watch", is_flag=True, help="Print the status again after every change, until interrupted.")
+@add_socket_option
+def command(
     pods: tuple[str, ...],
     namespace: str | None,
     files: tuple[Path, ...],
@@ -91,6 +106,25 @@ def run_status(
     watch: bool,
     socket: Path,
 ) -> int:
+    """Show the CPUs and memory allocated to each pod, the free resources, and rejected pods with the reason.
+
+    POD is NAME, pod/NAME or NAMESPACE/NAME, or the name of a pinned service or container. If it is omitted, all pods are shown.
+    The STATUS of a pin without a process is stopped, or failed if its unit has failed.
+
+    The KERNEL column shows whether the kernel enforces a running container's CPUs, memory nodes and CFS quota: applied, not
+    applied or unknown. The INTERFERENCE column shows whether other tasks used its exclusive CPUs during the last minute;
+    -o wide adds the three measurements on which that column is based. The exit status is 1 if the agent is not ready.
+
+    On a terminal, the tables omit columns and shorten names to fit. With -o wide, or in a pipe, they are complete.
+
+    \b
+    Examples:
+      pinfold status
+      pinfold status web -o wide
+      pinfold status -n batch --rejected
+      pinfold status -o json
+      pinfold status --watch
+    """
     if watch:
         run_until_stopped()
     client = ControlClient(socket)
@@ -453,7 +487,7 @@ def _build_pod_table_rows(
             "CORES": format_core_types(part.get("coreTypes", {})),
             "NUMA": Cell(",".join(map(str, nodes)), brief=str(CPUSet.of(nodes))),
             "MEMORY": ", ".join(format_memory_block(block) for block in part["memory"]),
-            "KERNEL": Cell(outcome, _OUTCOME_TONES.get(outcome, Tone.WARNING)) if outcome else "",
+            "KERNEL": Cell(outcome, _choose_tone(outcome, "applied", "not applied")) if outcome else "",
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
             "AGE": format_age(now - since) if since and now is not None else "",
             "UID": pod["uid"],
@@ -464,8 +498,12 @@ def _build_pod_table_rows(
 def _format_interference_columns(measurement: Measurement | None) -> Mapping[str, str | Cell]:
     if measurement is None:
         return {}
-    level = Cell(summarize_measurement(measurement), _LEVEL_TONES.get(measurement["level"], Tone.WARNING))
+    level = Cell(summarize_measurement(measurement), _choose_tone(measurement["level"], "quiet", "disturbed"))
     return {"INTERFERENCE": level, **{name.upper(): format_percent(measurement[name]) for name in MEASURES}}
+
+
+def _choose_tone(value: str, good: str, bad: str) -> Tone:
+    return {good: Tone.GOOD, bad: Tone.BAD}.get(value, Tone.WARNING)
 
 
 def format_memory_block(block: BlockEntry) -> str:

@@ -5,18 +5,48 @@ from pathlib import Path
 
 import click
 
-from pinfold.commands.common.agent_discovery import find_config
-from pinfold.pods.device_locality import list_devices
+from pinfold.commands.common.options import add_sample_option
 from pinfold.support.output import print_document, print_line, print_lines, serialize_json_or_yaml, terminal_width
-from pinfold.topology.display.encoding import render_json
-from pinfold.topology.display.svg import render_svg
-from pinfold.topology.display.text import render_lines
-from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
-from pinfold.topology.sysfs.reader import read_topology
+lazy from pinfold.commands.common.agent_discovery import find_config
 lazy from pinfold.config.single_keys import read_keys
+lazy from pinfold.pods.device_locality import list_devices
+lazy from pinfold.topology.display.encoding import render_json
+lazy from pinfold.topology.display.svg import render_svg
+lazy from pinfold.topology.display.text import render_lines
+lazy from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
+lazy from pinfold.topology.sysfs.reader import read_topology
+
+_EPILOG = """\b
+Examples:
+  pinfold topology
+  pinfold topology -o svg > machine.svg
+  pinfold topology --sysroot capture.tar.xz -o json
+"""
 
 
-def run_topology(sysroot: Path | None, output: str, sample: bool = False) -> None:
+@click.command("topology", epilog=_EPILOG)
+@click.option(
+    "--sysroot",
+    type=click.Path(exists=True, path_type=Path),
+    metavar="DIR|ARCHIVE",
+    help="Read the topology from a capture: a directory or tar archive that contains sys/ and proc/.  "
+    "[default: this machine, or the one that a trial agent simulates]",
+)
+@add_sample_option
+@click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["json", "svg", "text", "yaml"]),
+    default="text",
+    show_default=True,
+    help="Output format: a text tree, JSON or YAML with all details, or an SVG diagram.",
+)
+def command(sysroot: Path | None, output: str, sample: bool) -> None:
+    """Show the sockets, NUMA nodes, caches and CPUs of the machine, as read from sysfs.
+
+    The output includes the memory and hugepages of each NUMA node, NUMA distances, the NUMA node of each network interface,
+    GPU and NVMe drive, and notes about unusual topologies.
+    """
     if sample and sysroot is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
     with open_sysroot(SAMPLE_MACHINE if sample else sysroot or _find_machine()) as root:

@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from pinfold.commands.declarations.scheduler_extender import DEFAULT_PORT
+from pinfold.commands.scheduler_extender import DEFAULT_PORT
 from pinfold.support.kube.access import AccessError, ConnectionSettings
 from pinfold.support.kube.client import HTTPClient
 from release.chart import EXAMPLES, render

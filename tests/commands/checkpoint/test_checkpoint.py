@@ -577,7 +577,11 @@ def test_repair_of_a_damaged_state_leaves_it_in_place(tmp_path, capsys):
 
 @pytest.mark.parametrize("option", ["--config", "--set"])
 def test_export_to_a_directory_reads_the_configured_state(tmp_path, capsys, monkeypatch, option):
-    monkeypatch.setattr("pinfold.config.load.DEFAULT_PATH", tmp_path / "missing.yaml")
+    for module in (
+        "commands.common.agent_discovery",
+        "config.load",
+    ):  # the lazy import first, or it would keep the patch
+        monkeypatch.setattr(f"pinfold.{module}.DEFAULT_PATH", tmp_path / "missing.yaml")
     (tmp_path / "config.yaml").write_text(f"state: {{directory: {tmp_path}/state}}")
     (tmp_path / "state").mkdir()
     (tmp_path / "state/pinfold_state").write_text("damaged")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.explain import command
+from pinfold.commands.explain.command import command
 from tests.harness.agents import TWO_SOCKETS, pod_text
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples/pod-level"

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.pin import pin
+from pinfold.commands.pin.command import pin
 from pinfold.commands.status import format_pod_table
 from pinfold.daemon.enforce.host_isolation import HostIsolation
 from pinfold.daemon.enforce.passes import Enforcement

@@ -218,7 +218,7 @@ def test_unpin_that_the_agent_does_not_confirm_has_still_succeeded(host, monkeyp
 @pytest.mark.long(light=True)
 def test_release_without_the_agent_names_the_units_that_stay_stopped(tmp_path, monkeypatch):
     host = ReclaimingHost(tmp_path)
-    monkeypatch.setattr("pinfold.enforcement.cgroups.systemd.client.SystemdBus", lambda: host.bus)
+    monkeypatch.setattr("pinfold.commands.release.SystemdBus", lambda: host.bus)
     with host.manager.listening():
         with host.running():
             evict_db(host)

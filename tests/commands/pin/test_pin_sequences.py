@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from pinfold.commands.declarations.pin import pin
+from pinfold.commands.pin.command import pin
 from pinfold.errors import AgentError
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.quantity import Quantity

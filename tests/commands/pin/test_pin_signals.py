@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.pin import pin, unpin
+from pinfold.commands.pin.command import pin, unpin
 from pinfold.support.process.interruptions import Interruptions
 from tests.harness.service_node import Node
 from tests.harness.state_managers import T8

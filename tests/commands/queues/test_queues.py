@@ -6,7 +6,7 @@ import pytest
 import yaml
 from click.testing import CliRunner, Result
 
-from pinfold.commands.declarations.queues import command
+from pinfold.commands.queues.command import command
 from pinfold.errors import AgentError
 from tests.parts.queues.accountant import clusters
 

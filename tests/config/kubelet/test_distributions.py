@@ -8,8 +8,9 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations import config as config_command
-from pinfold.commands.declarations.checkpoint import export_command, import_command
+from pinfold.commands.checkpoint.exporting import export_command
+from pinfold.commands.checkpoint.importing import import_command
+from pinfold.commands.config import command as config_command
 from pinfold.commands.doctor import run_checks
 from pinfold.config.kubelet.locate import locate_kubelet
 from pinfold.config.load import ConfigError, load

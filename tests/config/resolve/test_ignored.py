@@ -9,10 +9,9 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.config import check
-from pinfold.commands.declarations.doctor import command as doctor
-from pinfold.commands.declarations.queues import serve
-from pinfold.commands.queues import serve as queues_serve
+from pinfold.commands.config.command import check
+from pinfold.commands.doctor import command as doctor
+from pinfold.commands.queues import command as queues
 from pinfold.config import load as loading
 from pinfold.config.load import ConfigError, load
 from pinfold.config.resolve.ignored import find_ignored_settings
@@ -133,9 +132,9 @@ def test_config_check_escapes_control_characters_in_names(tmp_path, text):
 
 def test_queue_server_logs_ignored_settings_and_starts(tmp_path, monkeypatch, caplog):
     served = []
-    monkeypatch.setattr(queues_serve, "serve", served.append)
-    monkeypatch.setattr(queues_serve, "configure_logging", lambda verbose: None)
-    CliRunner().invoke(serve, [f"--config={write(tmp_path, 'queues: {auth: }')}"])
+    monkeypatch.setattr(queues, "serve", served.append)
+    monkeypatch.setattr(queues, "configure_logging", lambda verbose: None)
+    CliRunner().invoke(queues.serve_command, [f"--config={write(tmp_path, 'queues: {auth: }')}"])
     assert len(served) == 1
     assert ["queues.auth: a section without a value" in each.facts["problem"] for each in caplog.records] == [True]
 

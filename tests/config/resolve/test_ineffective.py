@@ -6,7 +6,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from pinfold.commands.declarations.config import check
+from pinfold.commands.config.command import check
 from pinfold.config.load import load
 from pinfold.config.resolve.ineffective import find_ineffective_settings
 from tests.docs.pages import ROOT

@@ -13,8 +13,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from pinfold.commands import doctor
-from pinfold.commands.declarations import checkpoint, explain, release
+from pinfold.commands import doctor, release
+from pinfold.commands.checkpoint import command as checkpoint
+from pinfold.commands.explain import command as explain
 from pinfold.commands.status import format_node_status
 from pinfold.config.load import load
 from pinfold.config.schema import Config

@@ -341,7 +341,8 @@ def test_process_needs_at_most_23_mib_of_anonymous_memory(node):
     # For an unknown PINFOLD variable, the command imports the configuration to suggest a setting.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("COV", "PINFOLD"))}
     # Every installation has bytecode. Compiling the modules would take several MiB more.
-    subprocess.run([sys.executable, "-c", "import pinfold.commands.cli, pinfold.commands.device_plugin"], check=True)
+    code = "import inspect, pinfold.commands.cli, pinfold.commands.device_plugin as m; inspect.getmembers(m)"
+    subprocess.run([sys.executable, "-c", code], check=True)
     command = [*PINFOLD, "device-plugin", f"--directory={node.directory.path}"]
     with node.kubelet.running(), subprocess.Popen(command, env=environment) as process:
         try:

@@ -5,7 +5,7 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 
-from pinfold.commands.declarations.queues import command
+from pinfold.commands.queues.command import command
 
 type Document = dict[str, Any]
 QUEUE = "kai.scheduler/queue"

@@ -8,14 +8,17 @@ from typing import Any
 
 import click
 
-from pinfold.checkpoints.direct_access import read_state, read_state_file
-from pinfold.checkpoints.formats.kubelet.checksum import CheckpointError
-from pinfold.checkpoints.formats.kubelet.handover import (
-    CPU_FILE,
-    MEMORY_FILE,
-    read_files,
-)
-from pinfold.checkpoints.formats.kubelet.show import (
+from pinfold.commands.checkpoint.exporting import export_command
+from pinfold.commands.checkpoint.importing import import_command
+from pinfold.commands.checkpoint.migrate import migrate_command
+from pinfold.commands.common.group import CommandGroup
+from pinfold.commands.common.options import add_config_options, add_sysroot_option, parse_config_overrides
+from pinfold.errors import BadInputError
+from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
+lazy from pinfold.checkpoints.direct_access import read_state, read_state_file
+lazy from pinfold.checkpoints.formats.kubelet.checksum import CheckpointError
+lazy from pinfold.checkpoints.formats.kubelet.handover import CPU_FILE, MEMORY_FILE, read_files
+lazy from pinfold.checkpoints.formats.kubelet.show import (
     FILE_NAMES,
     CheckpointView,
     guess_manager,
@@ -23,27 +26,55 @@ from pinfold.checkpoints.formats.kubelet.show import (
     verdict_line,
     view,
 )
-from pinfold.checkpoints.formats.state import NewerStateError
-from pinfold.checkpoints.recovery import RecoveryNote
-from pinfold.checkpoints.store import NAME, StateStore
-from pinfold.commands.common.agent_discovery import find_config, name_trial_agent
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
-from pinfold.errors import BadInputError
-from pinfold.support.file_types import exists, is_file
-from pinfold.support.output import join_paragraphs, print_document, print_line, print_lines
+lazy from pinfold.checkpoints.formats.state import NewerStateError
+lazy from pinfold.checkpoints.recovery import RecoveryNote
 lazy from pinfold.checkpoints.repair.apply import plan_repair, with_all_steps
 lazy from pinfold.checkpoints.repair.output import encode_steps, render_steps
+lazy from pinfold.checkpoints.store import NAME, StateStore
+lazy from pinfold.commands.common.agent_discovery import find_config, name_trial_agent
 lazy from pinfold.config.load import load
+lazy from pinfold.daemon.control.client import AgentNotRunningError, ControlClient
 lazy from pinfold.daemon.decide.rules import build_local_rules
 lazy from pinfold.daemon.pins.confined_units import avoid_local_units
+lazy from pinfold.support.file_types import exists, is_file
 
 type Steps = Sequence[Mapping[str, Any]]
 # Overriding these keys only selects which agent to contact. Overriding any other key changes the configuration.
 _LOCATION_KEYS = {"state.directory", "control.socket"}
 
 
-def run_show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
+_OUTPUT = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+_MANAGER = click.option(
+    "--manager",
+    type=click.Choice(["cpu", "memory", "allocated-pods", "pinfold"]),
+    help="The resource manager that wrote the file.  [default: detected from its name or content]",
+)
+
+
+@click.group(cls=CommandGroup)
+def command() -> None:
+    """Show, verify and repair the state files of pinfold and the kubelet, and migrate a node between the two.
+
+    Each file is reported as valid (its checksum matches), unverified (it has no checksum), damaged or unreadable.
+
+    \b
+    Example:
+      pinfold checkpoint verify /var/lib/kubelet/cpu_manager_state
+    """
+
+
+@command.command()
+@click.argument("paths", nargs=-1, required=True, metavar="FILE|DIR...", type=click.Path(exists=True, path_type=Path))
+@_MANAGER
+@_OUTPUT
+def show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
+    """Show the contents of state files, or of all state files in a directory.
+
+    \b
+    Examples:
+      pinfold checkpoint show /var/lib/kubelet
+      pinfold checkpoint show -o json /var/lib/kubelet/cpu_manager_state
+    """
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
     if output == "json":
         print_document(json.dumps([{"file": str(path), **each.as_json()} for path, each in found], indent=2))
@@ -52,7 +83,21 @@ def run_show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
     return 0 if all(each.usable for _, each in found) else 1
 
 
-def run_verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
+@command.command()
+@click.argument("paths", nargs=-1, required=True, metavar="FILE|DIR...", type=click.Path(exists=True, path_type=Path))
+@_MANAGER
+@_OUTPUT
+def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
+    """Verify the checksums of state files.
+
+    For a directory, verify all state files in it, and check that the kubelet's CPU and memory checkpoints are consistent with
+    each other. The exit status is 1 if a file is damaged or unreadable.
+
+    \b
+    Examples:
+      pinfold checkpoint verify /var/lib/kubelet
+      pinfold checkpoint verify cpu_manager_state.bak --manager cpu
+    """
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
     notes = [*_check_checkpoint_consistency(path) for path in paths if path.is_dir()]
     notes += filter(None, (RecoveryNote(path).check() for path in paths))
@@ -93,9 +138,31 @@ def _check_checkpoint_consistency(directory: Path) -> tuple[str, ...]:
         return ()  # the error is already reported for the file itself
 
 
-def run_repair(
+@click.command("repair")
+@click.option("--plan", "plan_only", is_flag=True, help="List the repair steps without applying them (default).")
+@click.option("--apply", "apply_", is_flag=True, help="Apply all steps, including those that affect running pods.")
+@add_sysroot_option
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+@add_config_options
+def repair_command(
     plan_only: bool, apply_: bool, root: Path | None, output: str, config: Path | None, flags: tuple[str, ...]
 ) -> int:
+    """Check the saved allocations against this machine and configuration, and repair those that no longer fit.
+
+    The agent performs safe repair steps automatically. Use --apply to perform all steps. If no agent is running, --apply
+    edits the state file directly. Combine --plan with --set to preview how a configuration change would affect the pods. The
+    exit status is 1 if there are steps that require --apply. For the rules, see `pinfold docs state`.
+
+    A repair replaces CPUs on the pod's own NUMA nodes if it can. If the output says that a pod `stays degraded`, plan another
+    repair, which may move the whole pod to other NUMA nodes. Restart a pod whose memory has moved if a device has locked its
+    pages, as with DPDK.
+
+    \b
+    Examples:
+      pinfold checkpoint repair --plan
+      pinfold checkpoint repair --plan --set reservedSystemCPUs=0-3
+      pinfold checkpoint repair --apply
+    """
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply are mutually exclusive")
     if apply_ and config is None and not parse_config_overrides(flags).keys() & _LOCATION_KEYS:
@@ -185,3 +252,9 @@ def _require_readable_state(store: StateStore) -> None:
             read_state(store.previous_path)
         except BadInputError:
             raise error from None
+
+
+command.add_command(import_command)
+command.add_command(export_command)
+command.add_command(migrate_command)
+command.add_command(repair_command)

@@ -2,11 +2,17 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
+lazy from dataclasses import replace
 
-from pinfold.checkpoints.direct_access import read_state
-from pinfold.checkpoints.formats.kubelet.handover import (
+import click
+
+from pinfold.commands.common.options import add_config_options, parse_config_overrides
+from pinfold.errors import BadInputError
+from pinfold.support.display.terminal_text import unwrapped
+from pinfold.support.output import print_line, print_lines
+lazy from pinfold.checkpoints.direct_access import read_state
+lazy from pinfold.checkpoints.formats.kubelet.handover import (
     Export,
     Forms,
     add_isolated_cpus_to_shared_pool,
@@ -15,38 +21,66 @@ from pinfold.checkpoints.formats.kubelet.handover import (
     export,
     forms_for,
 )
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.commands.common.undo import explain_failure, undo_on_failure
-from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
-from pinfold.config.load import load
-from pinfold.config.resolve.kubelet.settings import discover_kubelet
-from pinfold.config.schema import Config
-from pinfold.errors import BadInputError
-from pinfold.model.state import State
-from pinfold.model.versions import is_version_at_least
-from pinfold.support.display.terminal_text import unwrapped
-from pinfold.support.output import print_line, print_lines
-from pinfold.tools.migration.exporting import (
+lazy from pinfold.commands.common.undo import explain_failure, undo_on_failure
+lazy from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
+lazy from pinfold.config.load import load
+lazy from pinfold.config.resolve.kubelet.settings import discover_kubelet
+lazy from pinfold.config.schema import Config
+lazy from pinfold.model.state import State
+lazy from pinfold.model.versions import is_version_at_least
+lazy from pinfold.tools.migration.exporting import (
     plan_export,
     reset_cgroups_for_kubelet,
     select_files_to_export,
     write_checkpoints,
 )
-from pinfold.tools.migration.importing import (
+lazy from pinfold.tools.migration.importing import (
     HANDED_BACK,
     encode_export_marker,
     require_agent_and_kubelet_stopped,
     write_file_atomically,
 )
-from pinfold.tools.migration.readmission import RESTORES_POD_LEVEL_SINCE
-from pinfold.tools.migration.rollback import Rollback
-from pinfold.tools.migration.settings import (
-    RequiredKubeletSettings,
-    format_settings_yaml,
+lazy from pinfold.tools.migration.readmission import RESTORES_POD_LEVEL_SINCE
+lazy from pinfold.tools.migration.rollback import Rollback
+lazy from pinfold.tools.migration.settings import RequiredKubeletSettings, format_settings_yaml
+
+
+@click.command("export")
+@click.option(
+    "--kubelet-version", required=True, metavar="1.N", help="Version of the kubelet that will read the files."
 )
-
-
-def run_export(
+@click.option(
+    "--pod-level-managers",
+    is_flag=True,
+    help="Write checkpoints for a kubelet that enables the PodLevelResourceManagers feature gate.  [default: auto-detected]",
+)
+@click.option(
+    "--state",
+    "state_path",
+    type=click.Path(exists=True, path_type=Path),
+    metavar="FILE|DIR",
+    help="The state to export.  [default: /var/lib/pinfold]",
+)
+@click.option("--plan", "mode", flag_value="plan", help="Show what --apply would do, without changing anything.")
+@click.option(
+    "--apply",
+    "mode",
+    flag_value="apply",
+    help="Roll this node back to the kubelet's managers: write the checkpoints, and reset the pod cgroups to all CPUs.",
+)
+@click.option(
+    "--to",
+    "target",
+    type=click.Path(file_okay=False, exists=True, path_type=Path),
+    help="Write the checkpoint files to this directory.  [default: the kubelet's root directory if --apply is set]",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Overwrite existing files, and write files even if the kubelet would reject them or a pod.",
+)
+@add_config_options
+def export_command(
     kubelet_version: str,
     pod_level_managers: bool,
     state_path: Path | None,
@@ -56,6 +90,21 @@ def run_export(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
+    """Convert pinfold's state to kubelet checkpoints, and list any data that is lost in the conversion.
+
+    To roll back to the kubelet's managers, stop the kubelet and the agent, run this command with --apply, give the kubelet
+    the printed settings, and start it. They are weaker than pinfold's where the kubelet would otherwise terminate a running
+    pod. The exit status is 1 if the kubelet would still terminate a pod, or would fail to start.
+
+    To return to the stricter setting later, drain the node, stop the kubelet, delete its two state files, and start it with
+    that setting.
+
+    \b
+    Examples:
+      pinfold checkpoint export --kubelet-version 1.36 --plan
+      pinfold checkpoint export --kubelet-version 1.36 --apply
+      pinfold checkpoint export --kubelet-version 1.37 --to /tmp/files
+    """
     values = load(config, parse_config_overrides(flags)).config if mode or config or flags else Config()
     state = read_state(state_path or Path(values.state.directory))
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)

@@ -3,46 +3,46 @@
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
+lazy from dataclasses import replace
 
 import click
 
-from pinfold.checkpoints import file_names
-from pinfold.checkpoints.direct_access import read_state, read_state_file
-from pinfold.checkpoints.formats.kubelet.cpu_manager import ContainerKey
-from pinfold.checkpoints.formats.kubelet.handover import (
+from pinfold.commands.common.options import add_config_options, add_sysroot_option, parse_config_overrides
+from pinfold.errors import BadInputError
+from pinfold.support.display.terminal_text import unwrapped
+from pinfold.support.output import print_line
+lazy from pinfold.checkpoints import file_names
+lazy from pinfold.checkpoints.direct_access import read_state, read_state_file
+lazy from pinfold.checkpoints.formats.kubelet.cpu_manager import ContainerKey
+lazy from pinfold.checkpoints.formats.kubelet.handover import (
     CPU_FILE,
     read_files,
     record_pods,
     switched_off,
 )
-from pinfold.checkpoints.repair.apply import plan_safe_steps
-from pinfold.checkpoints.repair.output import encode_steps, render_steps
-from pinfold.checkpoints.repair.plan import Holders
-from pinfold.checkpoints.store import StateStore
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.commands.common.undo import undo_on_failure
-from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
-from pinfold.config.kubelet.merged import read_kubelet_config
-from pinfold.config.load import DEFAULT_PATH, load
-from pinfold.config.resolve.kubelet.advice import AND_ITS_SOURCE, list_overrides
-from pinfold.config.resolve.kubelet.settings import discover_kubelet
-from pinfold.config.schema import Config
-from pinfold.config.yaml_file import read_yaml
-from pinfold.daemon.decide.rules import build_local_rules
-from pinfold.errors import BadInputError
-from pinfold.model.pod import Pod
-from pinfold.model.text.plurals import format_count
-from pinfold.pods.formats.node_pods import decode_node_pod
-from pinfold.reconcile.adoption import select_complete_records
-from pinfold.startup.kubelet_devices import migration_warnings
-from pinfold.support.display.terminal_text import unwrapped
-from pinfold.support.file_types import exists
-from pinfold.support.output import print_line
-from pinfold.tools.doctor.kubelet_dependents import warn_about_dependent_programs
-from pinfold.tools.migration.importing import (
+lazy from pinfold.checkpoints.repair.apply import plan_safe_steps
+lazy from pinfold.checkpoints.repair.output import encode_steps, render_steps
+lazy from pinfold.checkpoints.repair.plan import Holders
+lazy from pinfold.checkpoints.store import StateStore
+lazy from pinfold.commands.common.undo import undo_on_failure
+lazy from pinfold.config.kubelet.locate import Kubelet, locate_kubelet
+lazy from pinfold.config.kubelet.merged import read_kubelet_config
+lazy from pinfold.config.load import DEFAULT_PATH, load
+lazy from pinfold.config.resolve.kubelet.advice import AND_ITS_SOURCE, list_overrides
+lazy from pinfold.config.resolve.kubelet.settings import discover_kubelet
+lazy from pinfold.config.schema import Config
+lazy from pinfold.config.yaml_file import read_yaml
+lazy from pinfold.daemon.decide.rules import build_local_rules
+lazy from pinfold.model.pod import Pod
+lazy from pinfold.model.text.plurals import format_count
+lazy from pinfold.pods.formats.node_pods import decode_node_pod
+lazy from pinfold.reconcile.adoption import select_complete_records
+lazy from pinfold.startup.kubelet_devices import migration_warnings
+lazy from pinfold.support.file_types import exists
+lazy from pinfold.tools.doctor.kubelet_dependents import warn_about_dependent_programs
+lazy from pinfold.tools.migration.importing import (
     BACKUP_DIRECTORY,
     MANAGER_FILES,
     KubeletCheckpointState,
@@ -54,7 +54,7 @@ from pinfold.tools.migration.importing import (
     save_imported_state,
     write_file_atomically,
 )
-from pinfold.tools.migration.settings import (
+lazy from pinfold.tools.migration.settings import (
     find_unpersisted_kubelet_settings,
     format_settings_yaml,
     list_migration_warnings,
@@ -62,7 +62,39 @@ from pinfold.tools.migration.settings import (
 )
 
 
-def run_import(
+@click.command("import")
+@click.argument(
+    "directory", metavar="[DIR]", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path)
+)
+@click.option(
+    "--pods",
+    "pods_path",
+    type=click.Path(exists=True, path_type=Path),
+    help="JSON file with the kubelet's response to GET /pods.",
+)
+@click.option(
+    "--containers",
+    "containers_path",
+    type=click.Path(exists=True, path_type=Path),
+    help='JSON file that lists the containers as [{"ID", "UID", "Name"}]. Required for a V1 CPU checkpoint.',
+)
+@click.option("--accept-unverified", is_flag=True, help="Accept checkpoint files that have no checksum.")
+@click.option(
+    "--kubelet-config",
+    "saved_settings",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The kubelet's effective settings, saved from `pinfold config kubelet`.  [default: auto-detected]",
+)
+@click.option("--force", is_flag=True, help="Migrate the node even if the kubelet's settings cannot be found.")
+@click.option(
+    "--plan", "plan_only", is_flag=True, help="Show what --apply would do, without changing anything (default)."
+)
+@click.option(
+    "--apply", "apply_", is_flag=True, help="Perform the import. Without DIR, also replace the kubelet's checkpoints."
+)
+@add_sysroot_option
+@add_config_options
+def import_command(
     directory: Path | None,
     pods_path: Path | None,
     containers_path: Path | None,
@@ -75,6 +107,22 @@ def run_import(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
+    """Import the kubelet's CPU and memory allocations, so that running pods keep their CPUs.
+
+    Without DIR, the command migrates the node. It writes pinfold's state, copies the kubelet's policies into pinfold's
+    configuration, and replaces the kubelet's checkpoints. The new checkpoints require the kubelet's CPU and memory manager
+    policies to be none. Stop the kubelet first; its pods keep running.
+
+    With DIR, the command reads the checkpoints in that directory and writes only pinfold's state.
+
+    All checkpoint versions are supported. Allocations that do not fit this machine and configuration are listed.
+
+    \b
+    Examples:
+      pinfold checkpoint import --plan
+      pinfold checkpoint import --apply
+      pinfold checkpoint import ./saved --pods pods.json
+    """
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply are mutually exclusive")
     options = parse_config_overrides(flags)

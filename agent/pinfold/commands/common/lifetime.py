@@ -14,6 +14,9 @@ def collect_garbage_rarely() -> None:
 
 
 def run_until_stopped() -> None:
-    """Show no progress, and collect garbage as usual. Call it before the command forks, or hands over the terminal."""
+    """Show no progress, and collect garbage as usual. Call it before the command forks, or hands over the terminal.
+
+    Call it after the first use of the command's larger lazy imports, which it would slow down.
+    """
     stop_progress()
     gc.set_threshold(*_USUAL_THRESHOLDS)

@@ -96,8 +96,6 @@ def parse_config_overrides(flags: tuple[str, ...]) -> dict[str, Any]:
     if not flags:
         return {}
 
-    # imported here because loading the configuration schema dominates a command's startup time
-
     values: dict[str, Any] = {}
     for flag in flags:
         key, equals, text = flag.partition("=")

@@ -6,44 +6,74 @@ from pathlib import Path
 from typing import Any
 
 import click
-import yaml
+lazy import yaml
 
-from pinfold.commands.common.agent_discovery import find_config
+from pinfold.commands.common.group import CommandGroup
 from pinfold.commands.common.options import (
+    add_config_options,
+    add_sample_option,
+    add_sysroot_option,
     parse_config_overrides,
 )
-from pinfold.config.kubelet.locate import SETTINGS_HINT
-from pinfold.config.load import LoadedConfig, load
-from pinfold.config.resolve.kubelet.settings import discover_kubelet, inherit_from_kubelet, load_with_kubelet_defaults
-from pinfold.config.resolve.managers import (
+from pinfold.commands.config.reload import reload
+from pinfold.errors import AgentError
+from pinfold.support.display.terminal_text import unwrapped
+from pinfold.support.output import add_output_option, print_document, print_line, print_lines, print_result
+lazy from pinfold.commands.common.agent_discovery import find_config
+lazy from pinfold.config.kubelet.locate import SETTINGS_HINT
+lazy from pinfold.config.load import LoadedConfig, load
+lazy from pinfold.config.resolve.kubelet.settings import (
+    discover_kubelet,
+    inherit_from_kubelet,
+    load_with_kubelet_defaults,
+)
+lazy from pinfold.config.resolve.managers import (
     POD_LEVEL_MANAGERS,
     compute_reserved_resources,
     manager_config,
     node_capacity,
 )
-from pinfold.config.schema import Section
-from pinfold.config.yaml_file import ConfigError
-from pinfold.errors import AgentError
-from pinfold.model.pod import MEMORY, is_hugepages
-from pinfold.model.quantity import ZERO
-from pinfold.model.text.byte_sizes import format_bytes
-from pinfold.policies.managers import (
+lazy from pinfold.config.schema import Section
+lazy from pinfold.config.yaml_file import ConfigError
+lazy from pinfold.model.pod import MEMORY, is_hugepages
+lazy from pinfold.model.quantity import ZERO
+lazy from pinfold.model.text.byte_sizes import format_bytes
+lazy from pinfold.policies.managers import (
     Managers,
     start,
     suggest_closest_numa_nodes,
     suggest_spreading,
     why_nothing_is_pinned,
 )
-from pinfold.policies.topologymanager.options import TopologyScope
-from pinfold.support.display.terminal_text import unwrapped
-from pinfold.support.output import print_document, print_line, print_lines, print_result
-from pinfold.topology.discovery import policy_machine
-from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
-from pinfold.topology.sysfs.reader import read_topology
+lazy from pinfold.policies.topologymanager.options import TopologyScope
 lazy from pinfold.tools.doctor.config_findings import Impact, Target, check_config, describe_sources
+lazy from pinfold.topology.discovery import policy_machine
+lazy from pinfold.topology.sysfs.capture import SAMPLE_MACHINE, open_sysroot
+lazy from pinfold.topology.sysfs.reader import read_topology
 
 
-def run_show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
+@click.group(cls=CommandGroup)
+def command() -> None:
+    """Check, show or reload the configuration.
+
+    \b
+    Example:
+      pinfold config check --config ./config.yaml
+    """
+
+
+@command.command("show")
+@add_config_options
+@click.option("--changed", is_flag=True, help="Show only values that differ from the defaults.")
+@add_output_option()
+def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
+    """Show the effective configuration, with the origin of every value.
+
+    \b
+    Examples:
+      pinfold config show --config ./config.yaml
+      pinfold config show --changed
+    """
     loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
     values = {
         key: (value, _find_value_origin(loaded, key, is_default=default))
@@ -64,7 +94,27 @@ def run_show_config(config: Path | None, flags: tuple[str, ...], changed: bool, 
     return 0
 
 
-def run_check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
+@command.command()
+@add_config_options
+@add_sysroot_option
+@add_sample_option
+def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool) -> int:
+    """Check whether the agent would start with this configuration, on this machine or on a sysfs capture.
+
+    The check also fails if the agent would ignore a setting or a file, for example because its name is misspelt.
+    It warns of valid settings that are probably mistakes, such as a key whose feature is off. It also lists the files that it
+    has read, each value that a later file overrides, and each path that is relative or does not exist.
+
+    Without --sysroot and --sample, the configured sockets, groups, certificates, cgroups and directories are also checked.
+    Whether the ports and sockets are free is checked only if no agent is running. Nothing is changed.
+
+    With --sysroot, the kubelet's settings are read from the capture, if it has them. Paths in kubeletConfig and
+    kubeletConfigDir still refer to this machine.
+
+    \b
+    Example:
+      pinfold config check --config ./config.yaml
+    """
     if sample and root is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
 
@@ -97,7 +147,17 @@ def _print_finding(label: str, error: AgentError) -> None:
         print_line(f" hint: {error.hint}", err=True)
 
 
-def run_show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
+@command.command("kubelet")
+@add_config_options
+def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
+    """Show the effective settings of this node's kubelet that pinfold uses, and where they were found.
+
+    The output is a KubeletConfiguration that you can pass to `checkpoint import --kubelet-config`.
+
+    \b
+    Example:
+      pinfold config kubelet
+    """
     kubelet = discover_kubelet(load(find_config(config), parse_config_overrides(flags)).config)
     if (settings := kubelet.settings) is None:
         raise ConfigError(f"the kubelet's settings were not found: {kubelet.problem}", hint=SETTINGS_HINT)
@@ -183,3 +243,6 @@ def _list_enabled_sections(section: Section, prefix: str = "") -> Iterator[str]:
 def _find_value_origin(loaded_config: LoadedConfig, key: str, *, is_default: bool) -> str:
     """Return where a configuration value was set, or "default" if no file or flag sets it."""
     return "default" if is_default and key not in loaded_config.origins else loaded_config.find_key_origin(key)
+
+
+command.add_command(reload)

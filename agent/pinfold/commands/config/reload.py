@@ -5,16 +5,29 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from pinfold.commands.common.options import select_agent_to_change
-from pinfold.daemon.control.client import ControlClient, RemoteError
-from pinfold.model.problems import CONFIG_DIFFERS
+import click
+
+from pinfold.commands.common.options import add_socket_option, select_agent_to_change
 from pinfold.support.output import print_lines
-from pinfold.support.process.own_pod import hint_for_deployment
+lazy from pinfold.daemon.control.client import ControlClient, RemoteError
+lazy from pinfold.model.problems import CONFIG_DIFFERS
+lazy from pinfold.support.process.own_pod import hint_for_deployment
 
 type Status = Mapping[str, Any]
 
 
-def run_reload(socket: Path) -> int:
+@click.command()
+@add_socket_option
+def reload(socket: Path) -> int:
+    """Make the running agent reload its configuration files.
+
+    The command lists the keys that were applied, those that need a restart, and the agent's problems. If the files are invalid,
+    it prints the error. The previous configuration then stays in effect, and the agent is not ready until a reload succeeds.
+
+    \b
+    Example:
+      pinfold config reload
+    """
     client = ControlClient(select_agent_to_change(socket))
     before: Status = {}
     with suppress(RemoteError):  # a reload may be what the agent needs

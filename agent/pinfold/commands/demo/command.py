@@ -3,36 +3,37 @@
 import contextlib
 import json
 import os
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from importlib.resources import files
 from pathlib import Path, PurePosixPath
 from typing import Any
+lazy import subprocess
+lazy import tempfile
+lazy from importlib.resources import files
 
-import grpc
-import yaml
+import click
+lazy import grpc
+lazy import yaml
 
-from pinfold.client import connect, connect_pod_resources, get_occupancy
-from pinfold.commands.demo.agent_process import WAIT_SECONDS, DemoAgent, DemoError, run_demo_agent
-from pinfold.commands.run.directory import find_writable_cgroup_hierarchy
-from pinfold.commands.status import format_pod_table
-from pinfold.daemon.control.client import ControlClient
 from pinfold.errors import AgentError
-from pinfold.model.cpuset import CPUSet
-from pinfold.model.status_keys import PodEntry, Status
-from pinfold.model.text.plurals import format_count, format_cpus, replace_cores_with_cpus
-from pinfold.occupancy.display.text import format_pod_sizes
-from pinfold.parts.queues.accountant.client import QueueClient, ServerAddress
-from pinfold.support.display.table import WIDE_NOTE
 from pinfold.support.display.terminal_text import labelled, wrap_line
 from pinfold.support.output import print_lines, terminal_width
-from pinfold.topology.discovery import policy_machine
-from pinfold.topology.sysfs.capture import SAMPLE_MACHINE
-from pinfold.topology.sysfs.reader import read_topology
+lazy from pinfold.client import connect, connect_pod_resources, get_occupancy
+lazy from pinfold.commands.demo.agent_process import WAIT_SECONDS, DemoAgent, DemoError, run_demo_agent
+lazy from pinfold.commands.run.directory import find_writable_cgroup_hierarchy
+lazy from pinfold.commands.status import format_pod_table
+lazy from pinfold.daemon.control.client import ControlClient
+lazy from pinfold.model.cpuset import CPUSet
+lazy from pinfold.model.status_keys import PodEntry, Status
+lazy from pinfold.model.text.plurals import format_count, format_cpus, replace_cores_with_cpus
+lazy from pinfold.occupancy.display.text import format_pod_sizes
+lazy from pinfold.parts.queues.accountant.client import QueueClient, ServerAddress
+lazy from pinfold.support.display.table import WIDE_NOTE
+lazy from pinfold.topology.discovery import policy_machine
+lazy from pinfold.topology.sysfs.capture import SAMPLE_MACHINE
+lazy from pinfold.topology.sysfs.reader import read_topology
 
 _MAX_WIDTH = 80
 _INDENT = "    "
@@ -97,7 +98,18 @@ What to try next:
   pinfold docs                            # list the manual's pages"""
 
 
-def run_demo() -> int:
+@click.command()
+def command() -> int:
+    """Run a short demo of pinning, a restart, PodResources, resizes and queues.
+
+    The demo starts the real agent, first on this machine and then on a sample machine with two sockets. It does not require
+    root, and keeps its files in a temporary directory. If you have permission to write cgroups, it also starts two processes
+    and shows how their CPU affinity changes.
+
+    \b
+    Example:
+      pinfold demo
+    """
     with tempfile.TemporaryDirectory(prefix="pinfold-demo-") as directory:
         _run_demo_on_local_machine(Path(directory) / "here")
         try:

@@ -2,8 +2,8 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from difflib import get_close_matches
 from pathlib import Path
+lazy from difflib import get_close_matches
 
 import click
 
@@ -42,7 +42,26 @@ def find_manual_directory() -> Path:
     raise AgentError(f"the manual is not installed in {_PACKAGE}", hint="reinstall pinfold from its wheel")
 
 
-def run_docs(page: str | None, path_only: bool) -> int:
+def _complete_page_name(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+    return [name for name in find_pages(find_manual_directory()) if name.startswith(prefix)]
+
+
+@click.command()
+@click.argument("page", required=False, shell_complete=_complete_page_name)
+@click.option("--path", "path_only", is_flag=True, help="Print the path of the page, or of the manual's directory.")
+def command(page: str | None, path_only: bool) -> int:
+    """Print a page of the manual, or list all pages if PAGE is omitted.
+
+    On a terminal, a page is formatted and shown through $PAGER; a pipe gets its Markdown. JSON Schemas and other data files
+    are selected by their file name. The exit status is 2 if the page does not exist.
+
+    \b
+    Examples:
+      pinfold docs
+      pinfold docs troubleshooting
+      pinfold docs config.schema.json > config.schema.json
+      pinfold docs --path
+    """
     directory = find_manual_directory()
     pages = find_pages(directory)
     if page is None:

@@ -16,49 +16,91 @@ from typing import Any
 import click
 
 from pinfold.commands.common.options import (
+    add_config_options,
+    add_filename_option,
+    add_namespace_option,
+    add_socket_option,
     parse_config_overrides,
 )
-from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, is_file_argument, list_pin_names, read_manifest_files
-from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
 from pinfold.errors import BadInputError
-from pinfold.explain.display.explanation import explain_each
-from pinfold.explain.rules.snapshot import NodeSnapshot
-from pinfold.model.pod import Pod
-from pinfold.model.queue import QUEUE_LABEL
-from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
-from pinfold.model.versions import FULL_PCPUS_ONLY
-from pinfold.pods.formats.manifest_findings import lint_manifest
-from pinfold.pods.formats.manifests import ManifestError
-from pinfold.pods.formats.pod_names import full_names
-from pinfold.pods.formats.workloads.pod_templates import (
+from pinfold.support.output import add_output_option, join_paragraphs, print_line, print_result, terminal_width
+from pinfold.support.progress import report_progress
+lazy from pinfold.commands.common.pod_arguments import (
+    MAX_FILE_BYTES,
+    is_file_argument,
+    list_pin_names,
+    read_manifest_files,
+)
+lazy from pinfold.commands.explain.interference import add_interference_findings
+lazy from pinfold.commands.explain.offline_node import open_offline_node
+lazy from pinfold.config.load import load
+lazy from pinfold.config.resolve.managers import feature_gates, removes_pod_quotas
+lazy from pinfold.config.schema import Config
+lazy from pinfold.daemon.control.client import AgentNotRunningError, ControlClient, RemoteError
+lazy from pinfold.explain.display.explanation import explain_each
+lazy from pinfold.explain.rules.snapshot import NodeSnapshot
+lazy from pinfold.explain.snapshot_encoding import decode_snapshot
+lazy from pinfold.model.pod import Pod
+lazy from pinfold.model.queue import QUEUE_LABEL
+lazy from pinfold.model.text.plurals import format_count, replace_cores_with_cpus
+lazy from pinfold.model.versions import FULL_PCPUS_ONLY
+lazy from pinfold.pods.formats.manifest_findings import lint_manifest
+lazy from pinfold.pods.formats.manifests import ManifestError
+lazy from pinfold.pods.formats.pod_names import full_names
+lazy from pinfold.pods.formats.workloads.pod_templates import (
     DecodedTemplateFile,
     NoPodError,
     PodTemplate,
     decode_templates,
     describe_skipped_objects,
 )
-from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
-from pinfold.pods.lint.findings import LintFinding, LintSeverity
-from pinfold.policies.feature_gates import FeatureGates
-from pinfold.policies.go_text import parse_bool
-from pinfold.policies.pods.cpu_preferences import valid_preferences
-from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
-from pinfold.reconcile.preview import ResizeOutcome
-from pinfold.reconcile.queue_gate import is_queued
-from pinfold.support.display.table import Tone, toned
-from pinfold.support.output import join_paragraphs, print_line, print_result, terminal_width
-from pinfold.support.progress import report_progress
-lazy from pinfold.commands.explain.interference import add_interference_findings
-lazy from pinfold.commands.explain.offline_node import open_offline_node
-lazy from pinfold.config.load import load
-lazy from pinfold.config.resolve.managers import feature_gates, removes_pod_quotas
-lazy from pinfold.config.schema import Config
-lazy from pinfold.explain.snapshot_encoding import decode_snapshot
+lazy from pinfold.pods.lint.device_preferences import find_uncounted_preferences, lint_device_preferences
+lazy from pinfold.pods.lint.findings import LintFinding, LintSeverity
+lazy from pinfold.policies.feature_gates import FeatureGates
+lazy from pinfold.policies.go_text import parse_bool
+lazy from pinfold.policies.pods.cpu_preferences import valid_preferences
+lazy from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
+lazy from pinfold.reconcile.preview import ResizeOutcome
+lazy from pinfold.reconcile.queue_gate import is_queued
+lazy from pinfold.support.display.table import Tone, toned
 
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
 
-def run_explain(
+@click.command()
+@click.argument("pods", nargs=-1, metavar="[POD]...")
+@add_namespace_option
+@add_filename_option
+@click.option(
+    "--lint", is_flag=True, help="Only check the manifests for mistakes. This does not require an agent or a node."
+)
+@click.option(
+    "--offline",
+    is_flag=True,
+    help="Do not contact the agent. Implied by --sysroot, --sample, --config, --set and --state.",
+)
+@click.option(
+    "--sysroot",
+    "root",
+    type=click.Path(path_type=Path),
+    help="Read the machine from a sysfs capture (directory or archive). A support bundle of `pinfold gather` also provides the "
+    "configuration, unless --config is set.",
+)
+@click.option(
+    "--sample",
+    is_flag=True,
+    help="Use a sample machine with 32 CPUs in two NUMA nodes, as `pinfold run --sample` does.",
+)
+@add_config_options
+@click.option(
+    "--state",
+    "state_path",
+    type=click.Path(path_type=Path),
+    help="State file with the existing allocations.  [default: an empty node]",
+)
+@add_output_option("wide")
+@add_socket_option
+def command(
     pods: tuple[str, ...],
     namespace: str | None,
     files: tuple[Path, ...],
@@ -72,6 +114,32 @@ def run_explain(
     output: str,
     socket: Path,
 ) -> int:
+    """Show whether pods would be admitted, where they would be placed, or why they are rejected.
+
+    POD is a manifest file, a directory of manifests, - for standard input, or the name of a pod, pinned service or pinned
+    container on this node. Every pod template in a manifest is checked, also in a custom resource such as a RayCluster; objects
+    without pods are skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent
+    is needed. For a workload, the result says how many of its replicas fit.
+    Nothing is changed. On a terminal, the output has only the lacking resources and the pods that hold them.
+    -o wide shows everything.
+
+    For a pod on this node, the first line has its state: admitted, rejected, waiting, unplaced, degraded, or that of its resize.
+
+    The exit status is 1 if a pod, a workload's first replica or a resize in a file does not fit, or if a named pod is rejected.
+    It is 0 for a named pod that is waiting, unplaced or degraded, or whose resize waits; -o json has the `state`.
+    With --lint, it is 1 if a pod would be rejected on every node.
+    The status is 2 if the input has no pod that can be checked, or has a workload that requests resources but cannot be
+    checked. Status 1 takes precedence.
+
+    \b
+    Examples:
+      pinfold explain web.yaml
+      pinfold explain default/web
+      helm template ./chart | pinfold explain -
+      pinfold explain --lint web.yaml
+      pinfold explain --sample web.yaml
+      pinfold explain --sysroot node.tar.gz web.yaml
+    """
     if not pods and not files:
         raise click.UsageError("specify a pod or a manifest file, for example: `pinfold explain web.yaml`")
     if lint:
@@ -123,7 +191,7 @@ class _ManifestReader:
         self._is_incomplete = False
 
     def decode(
-        self, files: Mapping[str, bytes], gates: FeatureGates | None = None, queue_label: str = QUEUE_LABEL
+        self, files: Mapping[str, bytes], gates: FeatureGates | None, queue_label: str
     ) -> dict[str, DecodedTemplateFile]:
         """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
 
@@ -161,7 +229,7 @@ def _explain_via_agent(
     files = {
         each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
     }
-    found = reader.decode({name: data for each in files.values() for name, data in each.items()})
+    found = reader.decode({name: data for each in files.values() for name, data in each.items()}, None, QUEUE_LABEL)
     results = _explain_manifest_files(client, found) if found else {}
     for subject in files_and_pod_names:
         if isinstance(subject, Path):

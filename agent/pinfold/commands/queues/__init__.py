@@ -1,1 +1,4 @@
-"""`pinfold queues`. command.py has the queries, and serve.py has `pinfold queues serve`."""
+"""`pinfold queues`. command.py has the subcommands, and serve.py runs the accountant.
+
+options.py has the options that the queries share, and context.py reads their input.
+"""

@@ -1,4 +1,4 @@
-"""The `pinfold queues serve` command, which runs the accountant as a separate process."""
+"""Runs the queue accountant as a separate process, for `pinfold queues serve`."""
 
 import logging
 import os
@@ -9,10 +9,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from pinfold.commands.common.lifetime import run_until_stopped
-from pinfold.commands.common.options import parse_config_overrides
-from pinfold.config.load import ConfigError, load
-from pinfold.config.resolve.ignored import find_ignored_settings
-from pinfold.config.resolve.ineffective import find_ineffective_settings
+from pinfold.config.load import ConfigError
 from pinfold.config.resolve.servers import QUEUE_LISTENERS, check_distinct_ports
 from pinfold.config.resolve.sources import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
 from pinfold.config.schema import Config, QueuesSection, ServerSource
@@ -25,7 +22,7 @@ from pinfold.parts.queues.accountant.server import QueueServer
 from pinfold.parts.queues.accounting.election import ElectionOptions, address_from_identity, format_identity
 from pinfold.startup.descriptors import accountant_connection_limits, reserve_descriptors
 from pinfold.support.file_types import is_file
-from pinfold.support.log import configure_logging, log_event
+from pinfold.support.log import log_event
 from pinfold.support.process.gc_freeze import GarbageCollectionPolicy
 from pinfold.support.process.service_manager import from_environment
 from pinfold.support.process.signals import handle_signals
@@ -34,18 +31,9 @@ from pinfold.support.servers.loop import SWITCH_SECONDS, ServingLoop
 _log = logging.getLogger("pinfold")
 
 
-def run_serve(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
-    run_until_stopped()
-    configure_logging(verbose=verbose)
-    loaded = load(config, parse_config_overrides(flags))
-    for problem in (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)):
-        log_event(_log, logging.WARNING, "configuration", problem=problem)
-    serve(loaded.config)
-    return 0
-
-
 def serve(config: Config) -> None:
     """Run the queue accountant until the process receives SIGTERM or SIGINT."""
+    run_until_stopped()
     check_distinct_ports(config, QUEUE_LISTENERS)
     section = config.queues
     cluster = None

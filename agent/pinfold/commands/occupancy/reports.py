@@ -1,40 +1,32 @@
-"""`pinfold occupancy`: shows the node's occupancy report, as a scheduler receives it."""
+"""Filters and prints the occupancy report, once or after every change."""
 
 import json
 import logging
-import os
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Any, cast
 
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from pinfold.client import Connection, connect, get_occupancy, watch_occupancy
+from pinfold.client import Connection, watch_occupancy
 from pinfold.client.channel import TIMEOUT_SECONDS
 from pinfold.commands.common.lifetime import run_until_stopped
-from pinfold.commands.common.pod_arguments import format_problems, read_pod_names, resolve_pod_name, warn_of_unused_name
-from pinfold.errors import AgentError
+from pinfold.commands.common.pod_arguments import format_problems, resolve_pod_name, warn_of_unused_name
 from pinfold.model.problems import Problem, select_for_pods
 from pinfold.model.status_keys import ProblemFields
 from pinfold.occupancy.display.text import format_occupancy, format_report_pods
 from pinfold.proto.node_v1_pb2 import StatusRequest
 from pinfold.status.formats.problems import decode_problems
 from pinfold.support.output import print_document, print_line, print_result, terminal_width
-from pinfold.support.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 _PROBLEM_POLL_SECONDS = 1.0
 
 
-class NodeServiceError(AgentError):
-    """The agent's node service cannot be reached."""
-
-
 @dataclass(frozen=True, slots=True)
-class _PodFilter:
+class PodFilter:
     """The pods that the command line selects."""
 
     names: Sequence[str]
@@ -55,7 +47,7 @@ class _PodFilter:
 
     def apply(self, report: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the report with only the matching pods. Raises NoSuchPodError if a named pod is not in it."""
-        known = _list_pod_names(report)
+        known = list_pod_names(report)
         wanted = {
             resolve_pod_name(name, self.namespace, known, "in the node's report", problems=self.problems)
             for name in self.names
@@ -72,50 +64,32 @@ class _PodFilter:
         return {**report, "pods": {uid: pod for uid, pod in report["pods"].items() if matches(pod)}, **pending}
 
 
-def _list_pod_names(report: Mapping[str, Any]) -> set[str]:
+def list_pod_names(report: Mapping[str, Any]) -> set[str]:
     return {f"{pod['namespace']}/{pod['name']}" for pod in (*report["pods"].values(), *report.get("pending", ()))}
 
 
-def run_occupancy(
-    pods: tuple[str, ...],
-    namespace: str | None,
-    files: tuple[Path, ...],
-    queue: str | None,
-    socket: Path,
-    output: str,
-    watch: bool,
-) -> None:
-    if watch:
-        run_until_stopped()
-    selected = _PodFilter([*pods, *read_pod_names(files)], namespace, queue)
-    with connect(socket) as node:
-        try:
-            report = get_occupancy(node)  # unlike a watch, this call fails if the agent is not running
-            selected.warn_of_unused_names(report)
-            if selected:
-                selected = replace(selected, problems=_fetch_problems(node))
-            if not watch:
-                part = selected.apply(report)
-                _print_report(part, output, is_filtered=bool(selected))
-                for line in format_problems(select_for_pods(selected.problems, _list_pod_names(part))):
-                    print_line(line, err=output in ("json", "yaml"))
-                return
-            printer = _ProblemPrinter(node, to_stderr=output in ("json", "yaml"))
-            with _print_client_warnings(), printer.running() if selected else nullcontext():
-                shown = None
-                for part in map(selected.apply, watch_occupancy(node)):
-                    if (current := (part["pods"], part.get("pending", []))) != shown or not selected:
-                        _print_watched_report(part, output, is_first=shown is None, is_filtered=bool(selected))
-                    shown = current
-                    printer.pods = _list_pod_names(part)
-        except grpc.RpcError as error:
-            raise _convert_rpc_error(socket, error) from error
-
-
-def _fetch_problems(node: Connection) -> list[Problem]:
+def fetch_problems(node: Connection) -> list[Problem]:
     status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
     fields = MessageToDict(status.state.node, always_print_fields_with_no_presence=True)
     return decode_problems(cast("ProblemFields", fields))
+
+
+def print_report(report: Mapping[str, Any], output: str, *, is_filtered: bool) -> None:
+    format_lines = format_report_pods if is_filtered else format_occupancy
+    print_result(output, report, format_lines(report, wide=output == "wide", width=terminal_width(output)))
+
+
+def watch_reports(node: Connection, selected: PodFilter, output: str) -> None:
+    """Print the selected part of the report after every change. Raises grpc.RpcError."""
+    run_until_stopped()
+    printer = _ProblemPrinter(node, to_stderr=output in ("json", "yaml"))
+    with _print_client_warnings(), printer.running() if selected else nullcontext():
+        shown = None
+        for part in map(selected.apply, watch_occupancy(node)):
+            if (current := (part["pods"], part.get("pending", []))) != shown or not selected:
+                _print_watched_report(part, output, is_first=shown is None, is_filtered=bool(selected))
+            shown = current
+            printer.pods = list_pod_names(part)
 
 
 @dataclass(slots=True)
@@ -140,15 +114,10 @@ class _ProblemPrinter:
         while not stopping.wait(_PROBLEM_POLL_SECONDS):
             # The watch itself reports an outage or a closed pipe. A closed channel raises ValueError.
             with suppress(grpc.RpcError, OSError, ValueError):
-                current = select_for_pods(_fetch_problems(self.node), self.pods)
+                current = select_for_pods(fetch_problems(self.node), self.pods)
                 for line in format_problems(problem for problem in current if problem not in shown):
                     print_line(line, err=self.to_stderr)
                 shown = current
-
-
-def _print_report(report: Mapping[str, Any], output: str, *, is_filtered: bool) -> None:
-    format_lines = format_report_pods if is_filtered else format_occupancy
-    print_result(output, report, format_lines(report, wide=output == "wide", width=terminal_width(output)))
 
 
 def _print_watched_report(report: Mapping[str, Any], output: str, *, is_first: bool, is_filtered: bool) -> None:
@@ -157,7 +126,7 @@ def _print_watched_report(report: Mapping[str, Any], output: str, *, is_first: b
         return
     if not is_first:
         print_line("---" if output == "yaml" else "")
-    _print_report(report, output, is_filtered=is_filtered)
+    print_report(report, output, is_filtered=is_filtered)
 
 
 class _WarningPrinter(logging.Handler):
@@ -173,20 +142,3 @@ def _print_client_warnings() -> Iterator[None]:
         yield
     finally:
         logger.removeHandler(handler)
-
-
-def _convert_rpc_error(socket: Path, error: grpc.RpcError) -> NodeServiceError:
-    details = error.details() or ""
-    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return NodeServiceError(f"{socket}: the agent does not respond", hint="see the agent's log")
-    if "Permission denied" in details:  # gRPC reports every failed connection as UNAVAILABLE, without an errno
-        hint = "join the group that owns the socket (nodeService.group), or run as root"
-        return NodeServiceError(f"{socket}: permission denied", hint=hint)
-    start = "start the agent (systemctl start pinfold), or specify its nodeService.socket with --socket"
-    hint = hint_for_deployment(on_host=start, in_pod=SEE_AGENT_LOG)
-    if not os.path.lexists(socket):
-        return NodeServiceError(f"{socket}: no such socket", hint=hint)
-    if "Connection refused" in details:
-        return NodeServiceError(f"{socket}: no process is listening", hint=hint)
-    hint = "check that the path is the agent's nodeService.socket"
-    return NodeServiceError(f"{socket}: {error.code().name}: {details}", hint=hint)

@@ -1,0 +1,1 @@
+"""`pinfold occupancy`. command.py connects to the node service, and reports.py filters, prints and watches the reports."""

@@ -137,6 +137,11 @@ def test_notes_warn_of_requests(setting, is_warned):
     assert (done.returncode, "can preempt a workload" in done.stdout) == (0, is_warned)
 
 
+def test_notes_of_the_defaults_end_with_the_commands_that_check_the_nodes():
+    done = helm("install", "pinfold", CHART, "--dry-run=client")
+    assert done.stdout.rstrip().endswith("helm -n default test pinfold")
+
+
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_notes_state_the_cost_of_a_disabled_device_plugin(is_enabled):
     done = helm(

@@ -5,15 +5,12 @@ Source: `isPodDisruptable` and `CanEvictInPlacingPod` in the updater's package `
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from benchmarks.month.pods import APP, Kind, Pod, Size
 from benchmarks.month.replicas import Application, Replica
 from benchmarks.month.workload import DAY, MINUTE, choose_new_size
 from pinfold.enforcement.rules.memory_reclaim import LEAST_CACHE_BYTES
-
-if TYPE_CHECKING:
-    from benchmarks.month.cluster import Cluster
+lazy from benchmarks.month.cluster import Cluster
 
 _DEFERRED_LIMIT = 5 * MINUTE  # after which it evicts a pod whose resize the kubelet has deferred
 _USAGE_SIGMA = 0.1  # of the logarithm of the unreclaimable memory, around the used share of the recommended size

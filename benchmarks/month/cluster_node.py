@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from benchmarks.month.node import Condition, Node
 from benchmarks.month.pods import APP, Kind, Pod, Size
@@ -17,9 +16,7 @@ from pinfold.pods.formats.workloads.replicas import decode_replicas
 from pinfold.policies.pods.replicas import ReplicaListing
 from pinfold.policies.pods.replicas import Workload as Controller
 from pinfold.status.series import Counters
-
-if TYPE_CHECKING:
-    from benchmarks.month.cluster import Cluster
+lazy from benchmarks.month.cluster import Cluster
 
 SECOND = MINUTE / 60
 _TIMER_PERIOD = 10 * SECOND  # `enforcement.periodSeconds`

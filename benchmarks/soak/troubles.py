@@ -5,6 +5,7 @@ privileges are needed.
 """
 
 import contextlib
+import fcntl
 import os
 import random
 import shutil
@@ -95,8 +96,6 @@ class Troubles:
 @contextmanager
 def troubles(directory: Path, state: Path, log: Path) -> Iterator[Troubles]:
     """Yield the fault injector, and meanwhile copy the agent's log through a small pipe into the file `log`."""
-    import fcntl
-
     directory.mkdir()
     os.mkfifo(directory / "log")
     pipe = os.open(directory / "log", os.O_RDWR | os.O_NONBLOCK)  # stays open across the agent's restarts

@@ -244,8 +244,21 @@ def test_agent_without_queues_lets_the_services_of_earlier_evictions_start(tmp_p
 
 
 @pytest.mark.long
-def test_agent_imports_neither_host_queues_nor_the_libraries_of_commands():
-    program = "import sys, pinfold.startup.run; print(*sys.modules)"
+@pytest.mark.parametrize(
+    ("imported", "unneeded"),
+    [
+        ("pinfold.startup.run", ("pinfold.parts.teams", "pinfold.parts.queues", "pinfold.daemon.gate.plugin")),
+        ("pinfold.startup.run", ("psutil", "tarfile", "rich", "urllib3", "pinfold.enforcement.runtime.cri")),
+        ("pinfold.status.node_service", ("pinfold.explain.display", "pinfold.pods.formats.workloads")),
+        (
+            "pinfold.parts.teams.accountant_connection",
+            ("pinfold.parts.queues.accountant.server", "pinfold.parts.queues.host.gate"),
+        ),
+    ],
+    ids=["parts", "libraries", "explanations", "own accountant"],
+)
+def test_agent_imports_neither_optional_parts_nor_the_libraries_of_commands(imported, unneeded):
+    """A lazy name in the annotation of a dataclass's field is enough to load its module."""
+    program = f"import sys, {imported}; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert [name for name in modules if name.startswith(("pinfold.parts.teams", "pinfold.parts.teams.rules"))] == []
-    assert {"psutil", "tarfile", "rich"}.isdisjoint(modules)
+    assert [name for name in modules if name.startswith(unneeded)] == []

@@ -9,8 +9,12 @@ import os
 import grpc
 
 from pinfold.client.channel import TIMEOUT_SECONDS, ChannelOwner, open_channel
-lazy from pinfold.proto import podresources_v1_pb2
-lazy from pinfold.proto.podresources_v1_pb2 import AllocatableResourcesResponse, PodResources
+lazy from pinfold.proto.podresources_v1_pb2 import (
+    AllocatableResourcesRequest,
+    AllocatableResourcesResponse,
+    ListPodResourcesRequest,
+    PodResources,
+)
 lazy from pinfold.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 
 POD_RESOURCES_SOCKET = "/run/pinfold/pod-resources/kubelet.sock"
@@ -24,17 +28,15 @@ class PodResourcesConnection(ChannelOwner):
 
     def __init__(self, channel: grpc.Channel) -> None:
         super().__init__(channel)
-        self._messages = podresources_v1_pb2
         self.stub = PodResourcesListerStub(channel)
 
     def list_pods(self, *, timeout_seconds: float = TIMEOUT_SECONDS) -> list[PodResources]:
         """Return the exclusive CPUs, pinned memory and devices of every active pod."""
-        return list(self.stub.List(self._messages.ListPodResourcesRequest(), timeout=timeout_seconds).pod_resources)
+        return list(self.stub.List(ListPodResourcesRequest(), timeout=timeout_seconds).pod_resources)
 
     def get_allocatable(self, *, timeout_seconds: float = TIMEOUT_SECONDS) -> AllocatableResourcesResponse:
         """Return the CPUs, memory and devices that can be allocated, including those that are allocated now."""
-        request = self._messages.AllocatableResourcesRequest()
-        return self.stub.GetAllocatableResources(request, timeout=timeout_seconds)
+        return self.stub.GetAllocatableResources(AllocatableResourcesRequest(), timeout=timeout_seconds)
 
 
 def connect_pod_resources(socket: str | os.PathLike[str] = POD_RESOURCES_SOCKET) -> PodResourcesConnection:

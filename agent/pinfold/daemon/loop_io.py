@@ -4,7 +4,6 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from pinfold.checkpoints.kubelet_copies import KubeletFiles
 from pinfold.daemon.decide.desired import RulesSource
@@ -23,9 +22,10 @@ from pinfold.status.series import Counters
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.service_manager import ServiceManager
 from pinfold.support.servers.health import HealthChecks
+lazy from pinfold.daemon.gate.plugin import StartGate
 
-if TYPE_CHECKING:
-    from pinfold.daemon.gate.plugin import StartGate
+# A dataclass would load a lazy name in the annotation of a field, but does not evaluate an alias.
+type _Gate = StartGate
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +36,7 @@ class LoopInputs:
     rules: RulesSource | None = None
     check_config: Callable[[BoundedCalls], None] = lambda calls: None  # looks for edits that are not applied
     devices: DeviceWatch | None = None
-    gate: StartGate | None = None
+    gate: _Gate | None = None
     units: ConfinedUnits | None = None
     meter: InterferenceMeter | None = None  # by default, measures the local machine
     unix_clock: Callable[[], float] = time.time

@@ -6,7 +6,7 @@ import select
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-lazy import ctypes
+lazy import ctypes  # only an agent that isolates the host needs it
 
 _MODIFY, _CLOSE_WRITE, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE, _IGNORED = 0x2, 0x8, 0x40, 0x80, 0x100, 0x200, 0x8000
 NEW_CHILDREN = _CREATE | _MOVED_TO  # the events to watch in a cgroup
@@ -28,9 +28,7 @@ class ChangeWatch:
         self._wakeup = os.fdopen(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b", buffering=0)
         self._poll = select.poll()
         self._poll.register(self._wakeup, select.POLLIN)
-        # only an agent that isolates the host needs it
-
-        self._libc, self._get_errno = ctypes.CDLL(None, use_errno=True), ctypes.get_errno
+        self._libc = ctypes.CDLL(None, use_errno=True)
         self._inotify: int = self._libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         self._watches: dict[int, int] = {}  # the events of each watch
         self.is_complete = False
@@ -43,7 +41,7 @@ class ChangeWatch:
         for path, mask in paths.items():
             if (watch := self._libc.inotify_add_watch(self._inotify, os.fsencode(path), mask)) >= 0:
                 watches[watch] = mask
-            elif self._get_errno() != errno.ENOENT:
+            elif ctypes.get_errno() != errno.ENOENT:
                 self.is_complete = False
         for each in self._watches.keys() - watches.keys():  # the kernel keeps the watch of a removed cgroup's file
             self._libc.inotify_rm_watch(self._inotify, each)

@@ -3,7 +3,6 @@
 Each key's annotation has its description, from which docs/reference/api.md is generated.
 """
 
-# Without `from __future__ import annotations`, which would hide NotRequired from TypedDict.
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 INTERNAL = "internal"  # in place of a description: `pinfold status -o json` does not print the key

@@ -27,7 +27,6 @@ from grpc_reflection.v1alpha import reflection
 
 from pinfold import __version__
 from pinfold.errors import AgentError
-from pinfold.explain.display.explanation import Explanation, explain_each, with_warnings
 from pinfold.explain.rules.findings import list_findings
 from pinfold.model.derived import IncrementalCache
 from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes
@@ -35,7 +34,6 @@ from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.occupancy.rules.values import Occupancy
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.formats.manifests import ManifestError, decode_manifests
-from pinfold.pods.formats.workloads.pod_templates import NoPodError, PodTemplate, decode_templates
 from pinfold.proto import node_v1_pb2 as v1
 from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
@@ -45,6 +43,8 @@ from pinfold.support.servers.connections import NODE_SERVICE
 from pinfold.support.servers.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess, SocketFile, SocketPathError
+lazy from pinfold.explain.display.explanation import Explanation, explain_each, with_warnings
+lazy from pinfold.pods.formats.workloads.pod_templates import NoPodError, PodTemplate, decode_templates
 
 KEPT_CHANGES = 256
 # size limit of the buffered events; with many pods, an event is 10 KiB and the full state only a few times larger

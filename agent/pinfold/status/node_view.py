@@ -11,7 +11,6 @@ from pathlib import Path
 
 from pinfold.checkpoints.formats.evictions import encode_eviction
 from pinfold.enforcement.rules.interference import NodeInterference
-from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
 from pinfold.explain.rules.findings import Advice
 from pinfold.explain.rules.queue_finding import QueuePreview
 from pinfold.explain.rules.snapshot import NodeSnapshot
@@ -37,6 +36,7 @@ from pinfold.reconcile.observation import RejectedPod
 from pinfold.reconcile.preview import LocalWait
 from pinfold.status.formats.status_json import encode_status
 from pinfold.support.process.query_work import pause_or_stop
+lazy from pinfold.explain.display.explanation import Explanation, explain, with_note, with_queue_history, with_warnings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

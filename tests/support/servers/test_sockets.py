@@ -1,5 +1,6 @@
 """Socket files in real directories, with real processes behind them."""
 
+import grp
 import os
 import signal
 import socket
@@ -78,8 +79,6 @@ def test_configured_group_owns_socket_and_new_directory(path: Path) -> None:
 
 
 def test_group_can_be_given_by_name(path: Path) -> None:
-    import grp
-
     name = grp.getgrgid(os.getegid()).gr_name
     with serve(SocketFile(SocketAccess(path, group=name))):
         assert path.stat().st_gid == os.getegid()

@@ -1,16 +1,12 @@
 """Resolves the `enforcement` section's parent cgroup, and whether cgroups are written through systemd."""
 
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 from pinfold.config.load import ConfigError
 from pinfold.config.schema import EnforcementSection
 from pinfold.enforcement.cgroups.hierarchy import Hierarchy
 from pinfold.enforcement.cgroups.systemd.client import SystemdBus
 from pinfold.enforcement.cgroups.units import SystemdDetection, detect_systemd
-
-if TYPE_CHECKING:
-    pass
 
 
 def probe_systemd(section: EnforcementSection, hierarchy: Hierarchy, bus: SystemdBus | None = None) -> SystemdDetection:

@@ -21,7 +21,7 @@ from pinfold.support.log import log_event
 from pinfold.topology.discovery import omit_cpus, policy_machine
 from pinfold.topology.machine import Machine
 from pinfold.topology.sysfs.reader import read_topology
-lazy from pinfold.topology.sysfs.capture import open_sysroot
+lazy from pinfold.topology.sysfs.capture import open_sysroot  # only commands need the archive formats
 
 _log = logging.getLogger("pinfold")
 
@@ -161,7 +161,6 @@ def read_machine(config: Config, hidden_cpus: CPUSet | None = None) -> Machine:
 
 def build_local_rules(config: Config, snapshot_path: Path | None) -> NodeRules:
     """Build `NodeRules` for this machine, or for the machine snapshot in `snapshot_path` (a directory or an archive)."""
-    # only commands need the archive formats
     with open_sysroot(snapshot_path if snapshot_path is not None else Path(config.node.root)) as directory:
         return build_rules(policy_machine(read_topology(directory)), config)
 

@@ -25,10 +25,10 @@ from pinfold.enforcement.rules.interference import (
 )
 from pinfold.enforcement.rules.verification import NodeVerification
 from pinfold.enforcement.target import EnforcementTarget
-from pinfold.explain.cpu_activity import is_virtual_machine, read_cpu_times
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.status.formats.interference import encode_measurement
+lazy from pinfold.explain.cpu_activity import is_virtual_machine, read_cpu_times
 
 _MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
 # The sampling interval grows with the number of containers and pods that have exclusive CPUs. With many of them, every

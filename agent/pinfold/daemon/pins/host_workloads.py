@@ -36,7 +36,6 @@ from pinfold.model.state import PodPhase, PodRecord, ResizeState, State, nodes_o
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.pins.own_cgroups import ContainedSlices
-from pinfold.pins.services import drop_in_path, find_lost_settings, lacks_inhibitor_check, list_pinned_services
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
 from pinfold.pods.formats.manifests import decode_manifests
@@ -62,6 +61,7 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.pin_changes import PINS, admit_again
 from pinfold.reconcile.preview import preview_resize
 from pinfold.reconcile.steps.reconciliation import Handlers
+lazy from pinfold.pins.services import drop_in_path, find_lost_settings, lacks_inhibitor_check, list_pinned_services
 
 # How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
 MISSING_UNIT_SECONDS = 60.0

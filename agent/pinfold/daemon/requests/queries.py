@@ -17,14 +17,14 @@ from pinfold.daemon.loop_io import LoopInputs, LoopOutputs
 from pinfold.daemon.observe.interference import InterferenceMeter
 from pinfold.daemon.pins.confined_units import FOR_STATUS_SECONDS
 from pinfold.daemon.requests.changes import find_admitted_pod
-from pinfold.explain.display.explanation import Explanation, explain_each
 from pinfold.model.status_keys import HostIsolationEntry, Status
 from pinfold.pods.formats.pod_names import full_names
-from pinfold.pods.formats.workloads.pod_templates import PodTemplate, decode_templates
 from pinfold.status.node_view import NodeView
 from pinfold.support.process.bounded_calls import BoundedCalls
 from pinfold.support.process.query_work import taking_turns, working_for
+lazy from pinfold.explain.display.explanation import Explanation, explain_each
 lazy from pinfold.explain.snapshot_encoding import encode_snapshot
+lazy from pinfold.pods.formats.workloads.pod_templates import PodTemplate, decode_templates
 
 QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
 _REFRESH_SECONDS = 10.0  # if the loop is busy for longer, the answer is from the last view

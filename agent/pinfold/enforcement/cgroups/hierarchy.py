@@ -10,11 +10,11 @@ from typing import Protocol
 
 from pinfold.enforcement.cgroups.errors import CgroupAction, NoControllerError, translate_os_error
 from pinfold.enforcement.cgroups.files import CgroupFiles, CpusetBatch, KernelCgroupFiles, TimeLimitedCgroupFiles
-from pinfold.enforcement.cgroups.v1 import CgroupV1
-from pinfold.enforcement.cgroups.v2 import CgroupV2
 from pinfold.enforcement.rules.pin_limits import Limits
 from pinfold.model.cgroup_settings import EVERY_SETTING, Observed, Settings
 from pinfold.model.cpuset import CPUSet
+lazy from pinfold.enforcement.cgroups.v1 import CgroupV1
+lazy from pinfold.enforcement.cgroups.v2 import CgroupV2
 
 
 class Hierarchy(Protocol):

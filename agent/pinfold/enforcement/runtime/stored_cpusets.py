@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 from pinfold.enforcement.cgroups.errors import CgroupError, CgroupGoneError, NotEffectiveError, RuntimeCallError
 from pinfold.enforcement.cgroups.files import CgroupFiles
@@ -29,9 +28,10 @@ from pinfold.model.cgroup_names import CRUN_SUBGROUP, ContainerCgroup, KubepodsC
 from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.state import Grants
+lazy from pinfold.enforcement.runtime.cri import CRIClient
 
-if TYPE_CHECKING:
-    from pinfold.enforcement.runtime.cri import CRIClient
+# A dataclass would load a lazy name in the annotation of a field, but does not evaluate an alias.
+type _Runtime = CRIClient
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class StoredCpusets:
 
     hierarchy: Hierarchy
     files: CgroupFiles  # those of `hierarchy`
-    runtime: CRIClient | None  # None if its socket is unknown
+    runtime: _Runtime | None  # None if its socket is unknown
     bus: SystemdBus | None  # None unless systemd manages the cpusets
 
     def widen(self, kubepods: KubepodsCgroup, grants: Grants, *, for_static_kubelet: bool = False) -> Remaining:

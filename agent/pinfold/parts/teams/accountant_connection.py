@@ -3,12 +3,12 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pinfold.config.resolve.sources import resolve_accountant_connection
 from pinfold.config.schema import Config
 from pinfold.daemon.decide.state import Snapshot, StateManager
 from pinfold.daemon.features import Feature
+from pinfold.daemon.publish.reporter import RemoteSink, Reporter
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, ProblemKind, limit_problems
 from pinfold.model.queue import POD_GROUP_ANNOTATION
@@ -32,13 +32,13 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.queue_gate import OVER_QUEUE, Answer, QueueVerdict, describe_claim
 from pinfold.status.node_view import NodeView
 lazy from pinfold.occupancy.delivery.accountant_client import AccountantClient, complete_answers, post_report
+lazy from pinfold.parts.queues.accountant.server import QueueServer
+lazy from pinfold.parts.queues.host.gate import HostQueues
 lazy from pinfold.support.kube.access import AccessError
 lazy from pinfold.support.kube.client import HTTPClient
 
-if TYPE_CHECKING:
-    from pinfold.daemon.publish.reporter import RemoteSink, Reporter
-    from pinfold.parts.queues.accountant.server import QueueServer
-    from pinfold.parts.queues.host.gate import HostQueues
+# A dataclass would load a lazy name in the annotation of a field, but does not evaluate an alias.
+type _Queues = HostQueues
 
 _MAX_PROBLEMS = 50  # of the objects, and of the pods
 
@@ -54,14 +54,14 @@ class QueueAccess(Feature):
     label: str  # the pod label that names a pod's queue
     read: Callable[[], QueueGate]  # never blocks
     read_for_preview: Callable[[], QueueGate]  # its `check` may wait for a separate accountant
-    read_for_reclaim: Callable[[], HostQueues | None] = lambda: None
+    read_for_reclaim: Callable[[], _Queues | None] = lambda: None
     is_remote: bool = False  # the node's reports ask a separate accountant
     review: QueueReview | None = None
     get_object_problems: Callable[[], Sequence[Problem]] = lambda: ()  # the mistakes in `queues.objects`
     object_files: Sequence[str] = ()
     accountant_label: str = ""  # the agent's own accountant also limits the pods with this label
     add_evictions: Callable[[QueueInputs], QueueInputs] = lambda queues: queues  # set by `HostReclaim`
-    _reclaim: HostQueues | None = None  # of the last decision
+    _reclaim: _Queues | None = None  # of the last decision
     _gate: QueueGate | None = None  # of the last decision; None if there was no manifest
     _listing: ManifestListing | None = None  # of the last decision; None if the queues could not be read
 

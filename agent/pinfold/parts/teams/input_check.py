@@ -15,7 +15,6 @@ def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[st
     section, label = config.queues, config.reports.queueLabel
     if not (section.enabled or section.objects):
         return (), ()
-    # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
 
     pods = []
     if section.enabled and config.sources.manifests is not None:

@@ -11,7 +11,7 @@ from pinfold.policies.managers import ManagerConfig, Managers, StartError, start
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.support.parsing.fields import Field
 from pinfold.topology.machine import Machine, RawCPU, discover
-lazy from pinfold.reconcile.decision_log.records import with_core_facts
+lazy from pinfold.reconcile.decision_log.records import with_core_facts  # most kinds of record need none of its imports
 
 
 def decode_config(config: JSONObject) -> ManagerConfig:
@@ -116,6 +116,4 @@ def decode_machine(record: JSONObject) -> Machine:
     )
     if "core_types" not in record and "has_l3" not in record:
         return machine
-    # most kinds of record need none of its imports
-
     return with_core_facts(machine, Field(record))

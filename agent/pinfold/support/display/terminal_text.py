@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from typing import Self
 
-lazy from rich.cells import cell_len
+lazy from rich.cells import cell_len  # most output is ASCII, and need not wait for this import
 
 from pinfold.model.text.safe_text import visible
 
@@ -66,8 +66,6 @@ def display_width(text: str) -> int:
     plain = _COLOR.sub("", text) if "\x1b" in text else text
     if plain.isascii():
         return len(plain)
-    # most output is ASCII, and need not wait for this import
-
     return cell_len(plain)
 
 

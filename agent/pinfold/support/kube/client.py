@@ -10,7 +10,7 @@ import json
 import os
 import socket
 import ssl
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Buffer, Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -23,7 +23,6 @@ from urllib3.connection import HTTPConnection, HTTPSConnection, ProxyConfig
 from urllib3.exceptions import HTTPError, NewConnectionError
 from urllib3.response import HTTPResponse
 from urllib3.util import make_headers, parse_url
-lazy from _typeshed import WriteableBuffer
 lazy from urllib3.contrib.socks import SOCKSHTTPSConnection
 
 from pinfold import __version__
@@ -470,7 +469,7 @@ class _ResponseReader(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         view = memoryview(buffer)
         data = self._response.read1(len(view))
         view[: len(data)] = data

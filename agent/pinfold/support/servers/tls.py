@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-lazy import grpc
+lazy import grpc  # slow, and not needed to check a configuration
 
 from pinfold.errors import AgentError
 
@@ -179,8 +179,6 @@ class GRPCCertificates:
     def credentials(self) -> grpc.ServerCredentials:
         """Return the server credentials for the listening port. Raises CertificateError."""
         self._tls.context()
-        # slow, and not needed to check a configuration
-
         return grpc.dynamic_ssl_server_credentials(
             self._read_certificates(),
             self._fetch_certificates_if_changed,  # type: ignore[arg-type] # the stubs do not know that it may return None

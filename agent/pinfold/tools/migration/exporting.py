@@ -178,7 +178,6 @@ def reset_cgroups_for_kubelet(
     config: Config, state: State, kubelet: Kubelet, report: Report, *, apply_: bool, access: CgroupAccess | None = None
 ) -> None:
     """Prepare the cgroups, and what systemd and the runtime have stored, for the kubelet's managers. Raises AgentError."""
-    # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
     access = access or CgroupAccess()
     host = restore_host(config, apply=apply_)
     for change in host.changes:

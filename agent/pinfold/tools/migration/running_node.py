@@ -36,7 +36,6 @@ _DEFAULT_ROOT = "var/lib/kubelet"  # the device manager uses this directory, wha
 
 def read_running_node(config: Config, state: State, kubelet: Kubelet, version: str) -> RunningNode:
     """Read the machine and the kubelet's checkpoints. Raises AgentError."""
-    # Import lazily: this module loads the systemd and runtime clients, which no other checkpoint command needs.
     allocated: Mapping[str, PodAllocation] = {}
     with suppress(AgentError):  # a kubelet before 1.33 has no such file
         allocated = read_files({ALLOCATED_FILE: read_state_file(kubelet.directory / ALLOCATED_FILE)}).allocated

@@ -25,7 +25,7 @@ from pinfold.topology.sysfs.numa import (
     read_numa_nodes,
     read_total_memory,
 )
-lazy from pinfold.topology.sysfs.capture import open_sysroot
+lazy from pinfold.topology.sysfs.capture import open_sysroot  # an agent on a real machine does not need tarfile
 
 HOTPLUG_RETRIES = 5
 

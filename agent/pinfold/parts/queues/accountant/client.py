@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from pinfold.errors import AgentError, BadInputError
 from pinfold.support.kube.access import AccessConfigError, AccessError, ConnectionSettings
-lazy from pinfold.support.kube.client import HTTPClient
+lazy from pinfold.support.kube.client import HTTPClient  # a command that reads files does not need urllib3
 
 _TIMEOUT_SECONDS = 30.0
 _MAX_BYTES = 256 * 1024 * 1024
@@ -55,7 +55,6 @@ class QueueClient:
         return self._request("POST", path, query, json.dumps(document).encode())
 
     def _request(self, method: str, path: str, query: Mapping[str, str], body: bytes) -> str:
-        # a command that reads files does not need urllib3
         target = self._address.target
         client = HTTPClient(_build_connection_settings(self._address))
         try:

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from pinfold.model.derived import without_keys
 from pinfold.model.eviction import Eviction, StopEffect
@@ -15,9 +14,10 @@ from pinfold.policies.managers import Managers
 from pinfold.policies.node_fit import NodeCapacity, PodAmounts
 from pinfold.reconcile.observation import Observation, RejectedPod
 from pinfold.reconcile.steps.reconciliation import Reconciliation
+lazy from pinfold.parts.queues.host.gate import HostQueues
 
-if TYPE_CHECKING:  # an agent with a separate accountant does not load these rules
-    from pinfold.parts.queues.host.gate import HostQueues
+# A dataclass would load a lazy name in the annotation of a field, but does not evaluate an alias.
+type _Queues = HostQueues
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +25,7 @@ class QueueInputs:
     """The queues and the evictions at one moment."""
 
     gate: QueueGate | None = None  # None if no accountant limits the manifest pods
-    reclaim: HostQueues | None = None  # the queues, if `queues.reclaim` is set
+    reclaim: _Queues | None = None  # the queues, if `queues.reclaim` is set
     evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
     stop_effects: Mapping[str, StopEffect] = frozendict()  # by the UID of an admitted pin
 

@@ -2,7 +2,9 @@
 
 from html.parser import HTMLParser
 
-VOID = {"meta", "link", "rect", "br", "wbr", "input"}
+VOID = {"meta", "link", "rect", "path", "br", "wbr", "input"}
+# It leaves an element, a title or an attribute in either kind of quotes, unless it is escaped.
+HOSTILE = "\"' onload=x y=</title><i>&amp;\x00\x1b\n\u202e\ud800"
 
 
 class Outline(HTMLParser):
@@ -33,6 +35,11 @@ class Outline(HTMLParser):
 
     def handle_data(self, data: str) -> None:
         self.words.append(data)
+
+    @property
+    def shape(self) -> list[tuple[str, list[str]]]:
+        """The name of each element, with the names of its attributes."""
+        return [(tag, sorted(attributes)) for tag, attributes in self.elements]
 
     @property
     def text(self) -> str:

@@ -11,6 +11,7 @@ from pinfold.enforcement.rules.interference import NodeInterference
 from pinfold.status.display.cpu_owners import cpu_owners, pod_colours
 from pinfold.status.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
+from pinfold.support.display.html_text import Rendered
 from pinfold.support.process.query_work import taking_turns
 from pinfold.support.servers.routes import Request, Response, Route
 from pinfold.topology.hardware import Topology
@@ -43,7 +44,7 @@ class StatusPage:
         # unique per process, so that an open page detects an agent restart
         self._process_id = secrets.token_hex(6)
         self._lock = threading.Lock()
-        self._rendered = (0, "")  # a version number and the rendered body
+        self._rendered = (0, Rendered(""))  # a version number and the rendered body
         self._inputs: tuple[int, NodeInterference] | None = None  # the inputs of the rendered body
         # run one explanation at a time, because each costs at least as much as a decision
         self._explaining = threading.Lock()
@@ -81,7 +82,7 @@ class StatusPage:
     def _format_version_tag(self, version: int) -> str:
         return f"{self._process_id}-{version}"
 
-    def _get_cached_body(self) -> tuple[int, str]:
+    def _get_cached_body(self) -> tuple[int, Rendered]:
         with taking_turns(self._lock):
             number, view = self._snapshots.read()
             if (inputs := (number, self._interference())) != self._inputs:
@@ -91,7 +92,7 @@ class StatusPage:
             return self._rendered
 
 
-def _render_page_body(view: NodeView, machine: Topology, interference: NodeInterference) -> str:
+def _render_page_body(view: NodeView, machine: Topology, interference: NodeInterference) -> Rendered:
     owners = cpu_owners(view.state, view.managers, view.suspension)
     return render_body(
         PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state), view.state.pods)

@@ -12,6 +12,7 @@ from pinfold.proto import nri_v1alpha1_pb2 as nri
 from pinfold.reconcile.start_waits import ANNOTATION
 from pinfold.status.display.interference import attach_measurements_to_pods
 from pinfold.status.display.page.pods import render_pods
+from pinfold.support.display.html_text import render
 from pinfold.support.process.service_manager import ServiceManager
 from tests.harness.start_gate import gated, request
 from tests.harness.waiting import wait_until
@@ -239,7 +240,7 @@ def test_held_pod_is_shown_as_waiting_and_on_no_cpus(tmp_path):
         assert (explained["json"]["admitted"], explained["json"]["state"]) == (True, "waiting")
         assert (row["CPUS"], row["KIND"], row["NUMA"]) == ("-", "-", "-")
         assert entry["containers"][0]["cpus"] == "0,2-7"
-        page = render_pods(attach_measurements_to_pods(node.daemon.call("status", {})), {})
+        page = render(render_pods(attach_measurements_to_pods(node.daemon.call("status", {})), {}))
         assert "Waiting pods (1)" in page
         assert LARGE.name not in page.partition("Shared pods")[2]
 

@@ -18,6 +18,7 @@ from pinfold.model.state import EMPTY_STATE, PodRecord
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.sources.listed_pods import PodCache
 from pinfold.status.display.page.pods import render_pods
+from pinfold.support.display.html_text import render
 from pinfold.support.servers.health import HealthChecks
 from tests.harness.claim_node import APIServer, agent_of, pinned
 from tests.harness.claims import DRIVER, claiming_pod
@@ -58,9 +59,8 @@ def test_cpus_follow_claims_and_every_output_shows_the_devices(tmp_path):
         shown = f"has claimed {DRIVER}/gpu-0 on NUMA node 0"
         assert f"default/a {shown}" in command("status", "--socket", tmp_path / "control.sock")
         assert shown in command("explain", "a", "--socket", tmp_path / "control.sock")
-        assert f'title="{DRIVER}/gpu-0 on NUMA node 0">1 claimed device' in render_pods(
-            {**agent.control.call("status", {}), "pods": [first | {"readings": {}}]}, {}
-        )
+        page = render(render_pods({**agent.control.call("status", {}), "pods": [first | {"readings": {}}]}, {}))
+        assert f'title="{DRIVER}/gpu-0 on NUMA node 0">1 claimed device' in page
     (log,) = tmp_path.glob("**/decisions.jsonl")
     assert "0 differ" in command("replay", "--check", log)
     assert f'"driver":"{DRIVER}","name":"gpu-0","numa_node":0' in log.read_text()

@@ -1,4 +1,4 @@
-"""Escapes untrusted text for terminal output. For HTML and URLs, see `pinfold.support.display.html_text`."""
+"""Escapes untrusted text for terminal output. For HTML and SVG, see `pinfold.support.display.html_text`."""
 
 # Control characters and line separators, bidirectional controls (Trojan Source, CVE-2021-42574), and lone surrogates,
 # which JSON can represent but UTF-8 cannot.
@@ -13,5 +13,7 @@ def visible(text: str, *, lines: bool = False) -> str:
 
     lines: whether to leave newlines and tabs unescaped.
     """
+    if text.isprintable():  # as nearly every text is; the translation is much slower
+        return text
     shown = text.translate(_ESCAPES)
     return shown if lines else shown.replace("\n", "\\n").replace("\t", " ")

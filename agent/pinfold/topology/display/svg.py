@@ -7,12 +7,13 @@ Colors follow the viewer's light or dark theme. Each CPU square has `data-cpu`, 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from html import escape
 from math import ceil, sqrt
+from string.templatelib import Template
 from typing import Literal
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.text.plurals import format_count
+from pinfold.support.display.html_text import Rendered, join, render
 from pinfold.topology.display.text import Block, node_facts, topology_blocks
 from pinfold.topology.hardware import CPU, NUMANode, Topology
 
@@ -84,7 +85,7 @@ class CPUOwner:
         return " ".join(filter(None, (self.css_class, "pooled" if self.pooled else "", self.use)))
 
 
-def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> str:
+def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> Rendered:
     """Render the topology as one <svg> element.
 
     owners: the owner of each CPU. CPUs without an owner get a neutral color.
@@ -102,8 +103,7 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
     parts = [_render_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
     parts += [*_render_block(block, cpus, owners) for block in placed]
     parts += [_render_footer_line(line, height + GAP + (index + 1) * _LINE) for index, line in enumerate(footer)]
-    parts.append("</g></svg>")
-    return "\n".join(parts) + "\n"
+    return render(join(t"\n", parts) + t"\n</g></svg>\n")
 
 
 def owner_fills(*scopes: str) -> str:
@@ -150,28 +150,28 @@ def _build_css_selector(parent_selectors: Iterable[str], css_classes: Iterable[s
     return ",".join(f"{scope} .{name}" for scope in parent_selectors for name in css_classes)
 
 
-def _render_svg_header(topology: Topology, width: str, height: str) -> str:
+def _render_svg_header(topology: Topology, width: str, height: str) -> Template:
     title = (
         f"Machine with {format_count(len(topology.packages), 'socket')}, {format_count(len(topology.numa), 'NUMA node')}, "
         f"{format_count(len(topology.cores), 'core')} and {format_count(len(topology.cpus), 'CPU')}"
     )
     return (
-        '<svg xmlns="http://www.w3.org/2000/svg" class="pinfold-machine" role="img" '
-        f'width="{width}" height="{height}" viewBox="0 0 {width} {height}">'
-        f"<title>{escape(title)}</title>{_render_style_element(cell_size(len(topology.cpus)))}"
-        f'<rect class="paper" width="100%" height="100%"/><g transform="translate({_MARGIN} {_MARGIN})">'
+        t'<svg xmlns="http://www.w3.org/2000/svg" class="pinfold-machine" role="img" '
+        t'width="{width}" height="{height}" viewBox="0 0 {width} {height}">'
+        t"<title>{title}</title><style>{Template(_render_style_sheet(cell_size(len(topology.cpus))))}</style>"
+        t'<rect class="paper" width="100%" height="100%"/><g transform="translate({_MARGIN} {_MARGIN})">'
     )
 
 
-def _render_style_element(cell_pixels: int) -> str:
-    """Return the diagram's <style> element. It avoids CSS variables, which some SVG viewers do not support."""
+def _render_style_sheet(cell_pixels: int) -> str:
+    """Return the diagram's CSS. It avoids variables, which some SVG viewers do not support."""
     digits = max(7.0, min(11.0, cell_pixels * 0.45))
     return (
-        "<style>.pinfold-machine{max-width:100%;height:auto;font-size:11px;"
+        ".pinfold-machine{max-width:100%;height:auto;font-size:11px;"
         "font-family:system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',sans-serif}"
         ".pinfold-machine .name{font-weight:600}"
         f".pinfold-machine .number{{font-size:{digits:.1f}px;text-anchor:middle;pointer-events:none}}"
-        f"{_render_css_color_rules(0)}@media (prefers-color-scheme:dark){{{_render_css_color_rules(1)}}}</style>"
+        f"{_render_css_color_rules(0)}@media (prefers-color-scheme:dark){{{_render_css_color_rules(1)}}}"
     )
 
 
@@ -184,21 +184,23 @@ def _render_css_color_rules(color_scheme: int) -> str:
     )
 
 
-def _render_block(placed_block: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
+def _render_block(
+    placed_block: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]
+) -> Iterator[Template]:
     block = placed_block.block
     name, fact = format_block_heading(block)
-    yield f'<g transform="translate({placed_block.x:.1f} {placed_block.y:.1f})">'
+    yield t'<g transform="translate({placed_block.x:.1f} {placed_block.y:.1f})">'
     yield (
-        f'<rect class="{block.level.value}" width="{placed_block.width:.1f}" height="{placed_block.height:.1f}" rx="5">'
-        f"<title>{escape(format_block_tooltip(block))}</title></rect>"
-        f'<text class="ink" x="8" y="13"><tspan class="name">{escape(name)}</tspan> '
-        f'<tspan class="fact">{escape(fact)}</tspan></text>'
+        t'<rect class="{block.level.value}" width="{placed_block.width:.1f}" height="{placed_block.height:.1f}" rx="5">'
+        t"<title>{format_block_tooltip(block):lines}</title></rect>"
+        t'<text class="ink" x="8" y="13"><tspan class="name">{name}</tspan> '
+        t'<tspan class="fact">{fact}</tspan></text>'
     )
     for inner in placed_block.inner:
         yield from _render_block(inner, cpus, owners)
     for core in placed_block.cores:
         yield from _render_core(core, cpus, owners)
-    yield "</g>"
+    yield t"</g>"
 
 
 def format_block_tooltip(block: Block) -> str:
@@ -212,10 +214,10 @@ def format_block_tooltip(block: Block) -> str:
     )
 
 
-def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
+def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[Template]:
     yield (
-        f'<g transform="translate({core.x:.1f} {core.y:.1f})">'
-        f'<rect class="core" width="{core.width:.1f}" height="{core.height:.1f}" rx="3"/>'
+        t'<g transform="translate({core.x:.1f} {core.y:.1f})">'
+        t'<rect class="core" width="{core.width:.1f}" height="{core.height:.1f}" rx="3"/>'
     )
     for index, cpu in enumerate(core.cpus):
         x = 2 + index % core.columns * core.cell
@@ -223,15 +225,15 @@ def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int,
         owner = owners.get(cpu)
         classes = f"cpu {owner.classes}" if owner else "cpu"
         yield (
-            f'<rect class="{classes}" data-cpu="{cpu}" x="{x + 0.5}" y="{y + 0.5}" width="{core.cell - 1}" '
-            f'height="{core.cell - 1}" rx="2"><title>{escape(format_cpu_tooltip(cpus[cpu], owner))}</title></rect>'
-            f'<text class="ink number" x="{x + core.cell / 2}" y="{y + core.cell / 2}" dy=".35em">{cpu}</text>'
+            t'<rect class="{classes}" data-cpu="{cpu}" x="{x + 0.5}" y="{y + 0.5}" width="{core.cell - 1}" '
+            t'height="{core.cell - 1}" rx="2"><title>{format_cpu_tooltip(cpus[cpu], owner):lines}</title></rect>'
+            t'<text class="ink number" x="{x + core.cell / 2}" y="{y + core.cell / 2}" dy=".35em">{cpu}</text>'
         )
         if owner and owner.mark:
             side = core.cell * 0.42
             corner = f"M{x + core.cell - 0.5} {y + 0.5}v{side:.1f}l-{side:.1f}-{side:.1f}z"
-            yield f'<path class="{owner.mark}" d="{corner}" pointer-events="none"/>'
-    yield "</g>"
+            yield t'<path class="{owner.mark}" d="{corner}" pointer-events="none"/>'
+    yield t"</g>"
 
 
 def format_cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
@@ -269,10 +271,10 @@ def _estimate_footer_width(line: tuple[str, str]) -> float:
     return min(MAX_WIDTH, len(line[1]) * 6.4 + 20)
 
 
-def _render_footer_line(line: tuple[str, str], y: float) -> str:
+def _render_footer_line(line: tuple[str, str], y: float) -> Template:
     css_class, text = line
-    swatch = f'<rect class="{css_class}" y="{y - 10:.1f}" width="12" height="12" rx="2"/>' if css_class else ""
-    return f'{swatch}<text class="fact" x="{18 if css_class else 0}" y="{y:.1f}">{escape(text)}</text>'
+    swatch = t'<rect class="{css_class}" y="{y - 10:.1f}" width="12" height="12" rx="2"/>' if css_class else ""
+    return t'{swatch}<text class="fact" x="{18 if css_class else 0}" y="{y:.1f}">{text}</text>'
 
 
 # Layout: sizes and positions are in pixels, relative to the enclosing block.

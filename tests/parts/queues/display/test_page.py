@@ -6,16 +6,19 @@ from dataclasses import replace
 
 import pytest
 
+from pinfold.model.eviction import Eviction, SavedUnit
 from pinfold.model.pod import ContainerStatus, PodCondition, PodStatus
 from pinfold.model.state import ResizeState
 from pinfold.parts.queues.accounting.accountant import Accountant, AccountantOptions
-from pinfold.parts.queues.accounting.activity import capture_activity, find_activity
+from pinfold.parts.queues.accounting.activity import ActiveResize, Activity, capture_activity, find_activity
 from pinfold.parts.queues.accounting.node_report import decode_report, encode_report
 from pinfold.parts.queues.accounting.view import AccountantView
 from pinfold.parts.queues.display.page import render_page
 from pinfold.parts.queues.formats.queue_objects import decode_objects
-from pinfold.parts.queues.values import Queue
-from tests.harness.html_outline import Outline
+from pinfold.parts.queues.rules.resize_admission import CPUMemory
+from pinfold.parts.queues.simulator.jobs import Job
+from pinfold.parts.queues.values import PodGroup, Queue
+from tests.harness.html_outline import HOSTILE, Outline
 from tests.parts.queues.accounting.accountants import (
     accountant,
     delta,
@@ -331,14 +334,47 @@ def test_reservations_are_listed_with_remaining_amount_and_expiry() -> None:
     assert "Reservations: 1" in text
 
 
-def test_shard_page_links_to_other_shards() -> None:
+def view_of_shards(own: str, other: str) -> AccountantView:
+    """Return the view of the first of two shards with these names."""
     shards = [
         {"apiVersion": "kai.scheduler/v1", "kind": "SchedulingShard", "metadata": {"name": name}, "spec": spec}
-        for name, spec in (("default", {}), ("a100", {"partitionLabelValue": "a100"}))
+        for name, spec in ((own, {}), (other, {"partitionLabelValue": "a100"}))
     ]
     found = Accountant(AccountantOptions(), 0.0)
     found.take_objects(decode_objects(shards), 0.0)
-    page = render_page(view(found, 0.0))
+    return view(found, 0.0)
+
+
+def test_shard_page_links_to_other_shards() -> None:
+    page = render_page(view_of_shards("default", "a100"))
     assert "Shard: <b>default</b>" in page
     assert '<a href="?shard=a100">a100</a>' in page
     assert 'href="v1/queues?shard=default"' in page
+
+
+# --- escaping ---
+
+
+def render_every_section(text: str) -> str:
+    """Render a page that has every section, with this text in each name and message."""
+    leaf = replace(queue(text, f"dept{text}", cpu=(4_000, 10_000)), display_name=f"shown{text}")
+    taken = objects(queue(f"dept{text}"), leaf, queue("lost", f"nowhere{text}"))
+    found = report_all_nodes(accountant(ledger=True, taken=replace(taken, pod_groups=(PodGroup("prod", "pg", text),))))
+    resize(found, text, 2, 4)
+    whole = view(found)
+    whole = replace(whole, capture=replace(whole.capture, missing=frozenset([text]), status_differs={text: 1.0}))
+    names = dict.fromkeys(("pod", "queue", "uid", "reclaimer", "reclaimer_queue", "rule", "message", "inputs"), text)
+    activity = Activity(
+        (Job(text, text, True, amounts(cpu=1), hindrance=text),),
+        (ActiveResize(text, text, text, ResizeState.DEFERRED, amounts(cpu=2), CPUMemory(1, 1), CPUMemory(2, 2)),),
+        (Eviction(**names, admitted_seconds=0, decided_seconds=0, units=(SavedUnit(text),)),),
+    )
+    return render_page(whole, activity, text)
+
+
+def test_no_name_or_message_adds_an_element_or_attribute() -> None:
+    page = render_every_section(HOSTILE)
+    hostile, calm = Outline(page), Outline(render_every_section("x"))
+    assert (hostile.shape, hostile.wrong, hostile.open) == (calm.shape, [], [])
+    assert [name for name, _ in calm.shape].count("table") == 4, "the page has every table"
+    assert page.replace("\n", "").isprintable()

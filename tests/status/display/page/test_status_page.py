@@ -4,6 +4,7 @@ import itertools
 import math
 import re
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -19,12 +20,11 @@ from pinfold.status.display.page.status_page import HEADERS, PageContent, render
 from pinfold.status.display.page.style import STYLE
 from pinfold.status.formats.findings import encode_finding
 from pinfold.status.node_view import NodeView
-from pinfold.support.display.html_text import query_value, safe
 from pinfold.topology.discovery import policy_machine
 from pinfold.topology.display.svg import HUES, OWNER_LOOKS, owner_fills
 from pinfold.topology.sysfs.reader import read_topology
 from tests.harness.agents import TWO_SOCKETS
-from tests.harness.html_outline import Outline
+from tests.harness.html_outline import HOSTILE, Outline
 from tests.harness.nodes import GIB, PODS_ON, named, node
 from tests.harness.pods import app, sized
 from tests.policies.cpu_machines import regular
@@ -263,19 +263,64 @@ def test_pod_names_are_escaped(name: str) -> None:
         owners = cpu_owners(each.state, each.managers)
         found = Outline(render_body(PageContent(said, None, owners, pod_colours(each.state))))
         assert (found.wrong, found.open) == ([], [])
-        shapes.append([(tag, sorted(attributes)) for tag, attributes in found.elements])
+        shapes.append(found.shape)
     assert shapes[0] == shapes[1], "pod names do not change the HTML structure"
 
 
-@given(st.text(st.characters()))
-def test_escaped_text_has_no_markup_or_control_characters(text: str) -> None:
-    shown = safe(text)
-    assert not set(shown) & set("<>\"'\n\t\x00\x1b\u202e\u2066")
-    assert shown.encode().decode() == shown
-    assert re.fullmatch(r"[A-Za-z0-9._~%-]*", query_value(text))
+def append_to_texts(value: Any, suffix: str) -> Any:
+    """Return a part of the status with a suffix on each string, except CPU lists and those that select the layout."""
+    if isinstance(value, dict):
+        kept = {"cpus", "online", "reserved", "shared", "freeIsolated", "uid", "isolation", "level", "excess"}
+        return {key: each if key in kept else append_to_texts(each, suffix) for key, each in value.items()}
+    if isinstance(value, list):
+        return [append_to_texts(each, suffix) for each in value]
+    return value + suffix if isinstance(value, str) and value not in ("", "none") else value
+
+
+def render_every_section(text: str) -> str:
+    """Render a page that has every section, with this text in each name and message."""
+    pods = [pod_level("ml"), exclusive("db", 2), shared("held"), exclusive("late", 40)]
+    view = two_sockets()
+    for requests in ("cpu=1", "cpu=2000"):
+        view = with_pods(view, *pods, named("web", app(requests, name=f"main{text}")))
+    status = view.status() | {"problems": ["problem"], "drift": ["drift"], "notEnforced": "backend"}
+    entries = {pod["name"]: pod for pod in status["pods"]}
+    entries["held"] |= {"waiting": "waiting", "unplaced": "unplaced"}
+    entries["web"] |= {"resizeHint": "hint"}
+    entries["db"] |= {
+        "notApplied": "not applied",
+        "findings": [encode_finding(Finding(FindingKind.UNVERIFIED, "unverified"))],
+        "claimedDevices": [{"driver": "driver", "name": "gpu", "numa": 0, "containers": ["main"]}],
+    }
+    measured = {"container": "main", "lost": 0.2, "others": None, "steal": 0.0, "windowSeconds": 10, "reason": "why"}
+    status["interference"] = [
+        measured
+        | {"uid": "db", "cpus": entries["db"]["containers"][0]["cpus"], "level": "disturbed", "excess": "lost"},
+        measured | {"uid": "ml", "cpus": entries["ml"]["cpus"], "level": "unknown", "excess": ""},
+    ]
+    owners = {
+        cpu: replace(owner, label=owner.label + text) for cpu, owner in cpu_owners(view.state, view.managers).items()
+    }
+    content = PageContent(append_to_texts(status, text), MACHINE, owners, pod_colours(view.state), view.state.pods)
+    return render_page(text, render_body(content), text, text)
+
+
+def test_no_name_or_message_adds_an_element_or_attribute() -> None:
+    page = render_every_section(HOSTILE)
+    hostile, calm = Outline(page), Outline(render_every_section("x" * len(HOSTILE)))
+    assert (hostile.shape, hostile.wrong, hostile.open) == (calm.shape, [], [])
+    assert [name for name, _ in calm.shape].count("section") == 13, "the page has every section"
+    assert page.replace("\n", "").isprintable()
+
+
+def test_link_to_explanation_encodes_the_name() -> None:
+    status = with_pods(two_sockets(), shared("web")).status()
+    status["pods"][0]["name"] = "a&b=c#d é~\ud800"
+    assert 'href="explain?pod=default%2Fa%26b%3Dc%23d%20%C3%A9~%3F"' in render_body(PageContent(status, None, {}, {}))
 
 
 def test_explanation_page_preserves_lines_and_escapes_text() -> None:
     page = render_explanation("n", "<b>", "first\n  <script>second")
     assert "first\n  &lt;script&gt;second" in page
     assert "<b>" not in page.replace("<body>", "")
+    assert Outline(render_explanation(HOSTILE, HOSTILE, HOSTILE)).shape == Outline(page).shape

@@ -1,13 +1,14 @@
 """The queue tree, the pending jobs and the resizes in progress as an HTML page.
 
 For each queue and resource, a bar shows the allocated and reserved amounts, the quota, the fair share and the limit.
-The page is rendered on the server, has no scripts and loads no external resources. Text from objects is escaped.
+The page is rendered on the server, has no scripts and loads no external resources.
 The light or dark theme follows the browser's preference.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from string.templatelib import Template
 
 from pinfold.checkpoints.formats.evictions import describe_pending_starts, encode_eviction
 from pinfold.model.eviction import EvictionPhase
@@ -20,7 +21,7 @@ from pinfold.parts.queues.display.amounts import find_bar_scale, format_rounded
 from pinfold.parts.queues.display.text import sync_lines, time_of_day, trouble_lines
 from pinfold.parts.queues.rules.resize_admission import NOTHING, CPUMemory
 from pinfold.parts.queues.values import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
-from pinfold.support.display.html_text import safe
+from pinfold.support.display.html_text import Rendered, join, render
 
 STYLE = """
 *{box-sizing:border-box}
@@ -90,20 +91,20 @@ _OPEN_DEPTH = 2  # levels that are expanded initially
 _MAX_LISTED = 50
 _UNITS = (", CPUs", "", ", devices")  # shown in the column header instead of in every cell
 _RESIZE_NOTE = (
-    "A pod is charged at the larger of its old and new size until its resize completes. "
-    "An infeasible resize is charged at the old size."
+    t"A pod is charged at the larger of its old and new size until its resize completes. "
+    t"An infeasible resize is charged at the old size."
 )
 _FAILED_RESIZES = (ResizeState.INFEASIBLE, ResizeState.ERROR)
 _NO_ACTIVITY = Activity()
 
 
-def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY, node_page: str = "") -> str:
+def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY, node_page: str = "") -> Rendered:
     """Render the complete HTML document.
 
     node_page: the URL of the status page of the agent that hosts the accountant, if any.
     """
-    link = f'<a href="{safe(node_page)}">Node status</a>' if node_page else ""
-    shard = f"?shard={safe(view.part.name)}" if view.part.others else ""
+    link = t'<a href="{node_page}">Node status</a>' if node_page else ""
+    shard = f"?shard={view.part.name}" if view.part.others else ""
     if view.part.others:
         activity = replace(activity, resizes=tuple(each for each in activity.resizes if each.queue in view.shares))
     parts = [
@@ -116,61 +117,62 @@ def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY, node_pa
         _render_reservations(view),
     ]
     moment = datetime.fromtimestamp(view.capture.taken, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    return (
-        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        '<meta name="viewport" content="width=device-width,initial-scale=1">'
-        f'<meta http-equiv="refresh" content="{REFRESH_SECONDS}"><title>Queues · pinfold</title><style>{STYLE}</style></head>'
-        f'<body><header><h1>Queues <span>pinfold</span></h1><span class="soft">as of {moment}</span>{link}</header>'
-        f"<main>{''.join(parts)}</main>"
-        f'<footer>See also: <a href="v1/queues{shard}">JSON</a> · <a href="metrics">metrics</a> · '
-        '<a href="readyz?verbose">health</a>. This page is read-only.</footer></body></html>\n'
+    return render(
+        t'<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+        t'<meta name="viewport" content="width=device-width,initial-scale=1">'
+        t'<meta http-equiv="refresh" content="{REFRESH_SECONDS}"><title>Queues · pinfold</title>'
+        t"<style>{Template(STYLE)}</style></head>"
+        t'<body><header><h1>Queues <span>pinfold</span></h1><span class="soft">as of {moment}</span>{link}</header>'
+        t"<main>{parts}</main>"
+        t'<footer>See also: <a href="v1/queues{shard}">JSON</a> · <a href="metrics">metrics</a> · '
+        t'<a href="readyz?verbose">health</a>. This page is read-only.</footer></body></html>\n'
     )
 
 
-def _render_summary(view: AccountantView, activity: Activity) -> str:
+def _render_summary(view: AccountantView, activity: Activity) -> Template:
     taken = view.capture
     stale = len(taken.stale_since)
     pills = []
     if taken.complete or (taken.is_alone and taken.outdated_since is None):
-        pills.append('<span class="pill good">every node accounted for</span>')
+        pills.append(t'<span class="pill good">every node accounted for</span>')
     elif taken.outdated_since is not None:
-        pills.append('<span class="pill bad">not in sync: the API server is unreachable</span>')
+        pills.append(t'<span class="pill bad">not in sync: the API server is unreachable</span>')
     elif taken.missing:
         pills.append(
-            f'<span class="pill bad">{format_count(len(taken.missing), "node has", "nodes have")} not reported</span>'
+            t'<span class="pill bad">{format_count(len(taken.missing), "node has", "nodes have")} not reported</span>'
         )
     elif view.from_status:
-        pills.append('<span class="pill warn">no node reports: allocations are from Queue.status</span>')
+        pills.append(t'<span class="pill warn">no node reports: allocations are from Queue.status</span>')
     else:
-        pills.append('<span class="pill warn">waiting for nodes</span>')
+        pills.append(t'<span class="pill warn">waiting for nodes</span>')
     if stale:
-        pills.append(f'<span class="pill warn">{format_count(stale, "stale node")}, still charged</span>')
+        pills.append(t'<span class="pill warn">{format_count(stale, "stale node")}, still charged</span>')
     if view.violations:
         pills.append(
-            f'<span class="pill bad">{format_count(len(view.violations), "limit or quota", "limits or quotas")} exceeded</span>'
+            t'<span class="pill bad">{format_count(len(view.violations), "limit or quota", "limits or quotas")} exceeded</span>'
         )
-    total = ", ".join(
-        f"{resource} <b>{safe(format_rounded(resource, amount))}</b>"
+    totals = [
+        t"{resource} <b>{format_rounded(resource, amount)}</b>"
         for resource, amount in zip(RESOURCES, view.total, strict=True)
-    )
+    ]
     facts = [
-        f"Total capacity: {total}",
-        f"Queues: <b>{len(view.shares)}</b>",
-        f"Nodes: <b>{len(taken.nodes)}</b>",
-        f"Reservations: <b>{len(taken.ledger.coming())}</b>",
-        f'<a href="#pending">Pending jobs</a>: <b>{len(activity.pending_jobs)}</b>',
-        f'<a href="#resizes">Resizes in progress</a>: <b>{len(activity.resizes)}</b>',
+        t"Total capacity: {join(t', ', totals)}",
+        t"Queues: <b>{len(view.shares)}</b>",
+        t"Nodes: <b>{len(taken.nodes)}</b>",
+        t"Reservations: <b>{len(taken.ledger.coming())}</b>",
+        t'<a href="#pending">Pending jobs</a>: <b>{len(activity.pending_jobs)}</b>',
+        t'<a href="#resizes">Resizes in progress</a>: <b>{len(activity.resizes)}</b>',
     ]
     if (unqueued := view.snapshot.unknown.get("")) is not None:
-        facts.append(f"Pods in no queue: <b>{unqueued.pods}</b>")
+        facts.append(t"Pods in no queue: <b>{unqueued.pods}</b>")
     if view.part.shard is not None:
-        others = ", ".join(f'<a href="?shard={safe(name)}">{safe(name)}</a>' for name in view.part.others)
-        facts.insert(0, f"Shard: <b>{safe(view.part.name)}</b>" + (f" (others: {others})" if others else ""))
-    items = "".join(f"<li>{fact}</li>" for fact in facts)
-    return f'<section aria-label="Summary">{" ".join(pills)}<ul class="facts">{items}</ul></section>'
+        others = [t'<a href="?shard={name}">{name}</a>' for name in view.part.others]
+        facts.insert(0, t"Shard: <b>{view.part.name}</b>" + (t" (others: {join(t', ', others)})" if others else t""))
+    items = [t"<li>{fact}</li>" for fact in facts]
+    return t'<section aria-label="Summary">{join(t" ", pills)}<ul class="facts">{items}</ul></section>'
 
 
-def _render_problems(view: AccountantView) -> str:
+def _render_problems(view: AccountantView) -> Template:
     warnings = (*view.capture.objects.unknown_keys, *view.capture.objects.warnings)
     harmless = {str(warning) for warning in warnings if not warning.is_problem}
     snapshot = view.snapshot
@@ -180,34 +182,34 @@ def _render_problems(view: AccountantView) -> str:
     lines = list(trouble_lines(replace(snapshot, remarks=remarks, unknown=unknown), view.violations))
     lines += sync_lines(view)
     if not lines:
-        return ""
+        return t""
     more = len(lines) - _MAX_LISTED
-    items = "".join(f"<li>{safe(line)}</li>" for line in lines[:_MAX_LISTED])
-    items += f"<li>and {more} more: see JSON</li>" if more > 0 else ""
-    return f'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
+    items = [t"<li>{line}</li>" for line in lines[:_MAX_LISTED]]
+    items += [t"<li>and {more} more: see JSON</li>"] if more > 0 else []
+    return t'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
 
 
-def _render_queues(view: AccountantView) -> str:
+def _render_queues(view: AccountantView) -> Template:
     if not view.shares:
-        return "<section><h2>Queues</h2><p>No queues found.</p></section>"
+        return t"<section><h2>Queues</h2><p>No queues found.</p></section>"
     shown = [
         position
         for position in range(len(RESOURCES))
         if any(_is_resource_used(each, position) for each in view.shares.values())
     ]
     shown = shown or [0]
-    head = "".join(f"<span>{RESOURCES[position]}{_UNITS[position]}</span>" for position in shown)
+    head = [t"<span>{RESOURCES[position]}{_UNITS[position]}</span>" for position in shown]
     legend = (
-        '<ul class="legend"><li><i class="key held"></i>allocated</li><li><i class="key fixed"></i>non-preemptible</li>'
-        '<li><i class="key reserved"></i>reserved by admitted resizes</li><li><i class="key over"></i>over limit or quota</li>'
-        '<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
-        '<li><i class="key limit"></i>limit</li>'
-        '<li class="soft">a bar without a limit ends at the total capacity</li></ul>'
+        t'<ul class="legend"><li><i class="key held"></i>allocated</li><li><i class="key fixed"></i>non-preemptible</li>'
+        t'<li><i class="key reserved"></i>reserved by admitted resizes</li><li><i class="key over"></i>over limit or quota</li>'
+        t'<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
+        t'<li><i class="key limit"></i>limit</li>'
+        t'<li class="soft">a bar without a limit ends at the total capacity</li></ul>'
     )
-    rows = "".join(_render_tree_rows(view, shown))
+    rows = list(_render_tree_rows(view, shown))
     return (
-        f'<section style="--columns:{len(shown)}"><h2>Queues</h2>{legend}<div class="tree">'
-        f'<div class="row head"><span>queue, priority</span>{head}</div>{rows}</div></section>'
+        t'<section style="--columns:{len(shown)}"><h2>Queues</h2>{legend}<div class="tree">'
+        t'<div class="row head"><span>queue, priority</span>{head}</div>{rows}</div></section>'
     )
 
 
@@ -217,38 +219,40 @@ def _is_resource_used(share: QueueShare, resource_index: int) -> bool:
     return any(amount[resource_index] > 0 for amount in amounts)
 
 
-def _render_tree_rows(view: AccountantView, resource_indexes: list[int]) -> Iterator[str]:
+def _render_tree_rows(view: AccountantView, resource_indexes: list[int]) -> Iterator[Template]:
     """Yield the collapsible rows of the queue tree. Uses a stack instead of recursion, because a tree can be deep."""
     tree = view.tree
     stack: list[tuple[str, int] | None] = [(name, 0) for name in reversed(tree.children.get("", ()))]
     while stack:
         top = stack.pop()
         if top is None:
-            yield "</details>"
+            yield t"</details>"
             continue
         name, depth = top
         row = _render_queue_row(view, name, depth, resource_indexes)
         if tree.is_leaf(name):
-            yield f'<div class="row">{row}</div>'
+            yield t'<div class="row">{row}</div>'
             continue
-        yield f'<details{" open" if depth < _OPEN_DEPTH else ""}><summary class="row">{row}</summary>'
+        yield t'<details{" open" if depth < _OPEN_DEPTH else ""}><summary class="row">{row}</summary>'
         stack.append(None)
         stack += [(child, depth + 1) for child in reversed(tree.children.get(name, ()))]
 
 
-def _render_queue_row(view: AccountantView, name: str, depth: int, resource_indexes: list[int]) -> str:
+def _render_queue_row(view: AccountantView, name: str, depth: int, resource_indexes: list[int]) -> Template:
     share = view.shares[name]
-    title = safe(name)
+    title = t"{name}"
     if share.queue.display_name and share.queue.display_name != name:
-        title = f'{safe(share.queue.display_name)} <span class="soft">{title}</span>'
-    mark = '<span class="pill warn">partly stale</span>' if name in view.stale else ""
-    priority = f'<span class="soft">{share.queue.priority}</span>'
-    label = f'<span class="name" style="--depth:{min(depth, 12)}">{title} {priority}{mark}</span>'
+        title = t'{share.queue.display_name} <span class="soft">{title}</span>'
+    mark = t'<span class="pill warn">partly stale</span>' if name in view.stale else ""
+    priority = t'<span class="soft">{share.queue.priority}</span>'
     reserved = view.reserved.get(name, NOTHING)
-    return label + "".join(_render_resource_cell(view, share, position, reserved) for position in resource_indexes)
+    cells = [_render_resource_cell(view, share, position, reserved) for position in resource_indexes]
+    return t'<span class="name" style="--depth:{min(depth, 12)}">{title} {priority}{mark}</span>{cells}'
 
 
-def _render_resource_cell(view: AccountantView, share: QueueShare, resource_index: int, reserved: CPUMemory) -> str:
+def _render_resource_cell(
+    view: AccountantView, share: QueueShare, resource_index: int, reserved: CPUMemory
+) -> Template:
     resource, queue = RESOURCES[resource_index], share.queue
     held, fixed = share.allocated[resource_index], share.allocated_non_preemptible[resource_index]
     quota, fair, limit = queue.deserved[resource_index], share.fair_share[resource_index], queue.limit[resource_index]
@@ -256,10 +260,10 @@ def _render_resource_cell(view: AccountantView, share: QueueShare, resource_inde
     full = find_bar_scale(share, resource_index, view.total, coming)
     over = any(each.queue == queue.name and each.resource is resource for each in view.violations)
     says = _format_bar_caption(resource, held, quota, fair, limit)
-    bar = '<span class="bar none"></span>'
+    bar = t'<span class="bar none"></span>'
     if full > 0:
         bar = _render_bar(full, held, fixed, coming, quota, fair, limit, exceeds_bound=over, caption=says)
-    return f'<span class="cell">{bar}<span class="says"><b>{resource}</b> {says}</span></span>'
+    return t'<span class="cell">{bar}<span class="says"><b>{resource}</b> {says}</span></span>'
 
 
 def _render_bar(
@@ -273,65 +277,65 @@ def _render_bar(
     *,
     exceeds_bound: bool,
     caption: str,
-) -> str:
+) -> Template:
     def format_css_percentage(amount: float) -> str:
         return f"{min(100.0, max(0.0, amount / scale_max * 100)):.4g}%"
 
     kind = "held over" if exceeds_bound else "held"
-    parts = [f'<i class="{kind}" style="width:{format_css_percentage(allocated)}"></i>'] if allocated > 0 else []
+    parts = [t'<i class="{kind}" style="width:{format_css_percentage(allocated)}"></i>'] if allocated > 0 else []
     if non_preemptible > 0:
-        parts.append(f'<i class="fixed" style="width:{format_css_percentage(non_preemptible)}"></i>')
+        parts.append(t'<i class="fixed" style="width:{format_css_percentage(non_preemptible)}"></i>')
     if reserved > 0:
         parts.append(
-            f'<i class="reserved" style="left:{format_css_percentage(allocated)};width:{format_css_percentage(reserved)}"></i>'
+            t'<i class="reserved" style="left:{format_css_percentage(allocated)};width:{format_css_percentage(reserved)}"></i>'
         )
     for kind, amount in (("quota", quota), ("fair", fair_share), ("limit", limit)):
         if amount != UNLIMITED and (amount > 0 or kind == "limit"):
-            parts.append(f'<i class="mark {kind}" style="left:{format_css_percentage(amount)}"></i>')
-    return f'<span class="bar" role="img" aria-label="{caption}">{"".join(parts)}</span>'
+            parts.append(t'<i class="mark {kind}" style="left:{format_css_percentage(amount)}"></i>')
+    return t'<span class="bar" role="img" aria-label="{caption}">{parts}</span>'
 
 
 def _format_bar_caption(resource: ResourceName, allocated: float, quota: float, fair_share: float, limit: float) -> str:
     allocated_text, quota_text, fair_share_text, limit_text = (
-        "∞" if amount == UNLIMITED else safe(format_rounded(resource, amount, cpu_unit="", gpu_unit=""))
+        "∞" if amount == UNLIMITED else format_rounded(resource, amount, cpu_unit="", gpu_unit="")
         for amount in (allocated, quota, fair_share, limit)
     )
     return f"{allocated_text} · quota {quota_text} · fair share {fair_share_text} · limit {limit_text}"
 
 
-def _render_pending_jobs(activity: Activity) -> str:
+def _render_pending_jobs(activity: Activity) -> Template:
     jobs = activity.pending_jobs
     rows = [
         (
-            safe(job.name),
-            safe(job.queue),
+            job.name,
+            job.queue,
             f"{len(job.pods) - len(job.held)} of {len(job.pods)}",
             _format_amounts(job.pending),
             f"{job.priority}, {'preemptible' if job.preemptible else 'non-preemptible'}",
-            safe(replace_cores_with_cpus(job.hindrance)),
+            replace_cores_with_cpus(job.hindrance),
         )
         for job in jobs[:_MAX_LISTED]
     ]
-    note = "Oldest first. <code>pinfold queues reclaim</code> shows why a job waits."
+    note = t"Oldest first. <code>pinfold queues reclaim</code> shows why a job waits."
     table = _render_table(("job", "queue", "pending pods", "requests", "priority", ""), rows, len(jobs), note)
-    return f'<section id="pending"><h2>Pending jobs ({len(jobs)})</h2>{table}</section>'
+    return t'<section id="pending"><h2>Pending jobs ({len(jobs)})</h2>{table}</section>'
 
 
-def _render_resizes(activity: Activity) -> str:
+def _render_resizes(activity: Activity) -> Template:
     resizes = activity.resizes
     rows = [
         (
-            safe(each.pod),
-            safe(each.queue),
-            safe(each.node),
-            f'<span class="pill {"bad" if each.state in _FAILED_RESIZES else "warn"}">{each.state}</span>',
+            each.pod,
+            each.queue,
+            each.node,
+            t'<span class="pill {"bad" if each.state in _FAILED_RESIZES else "warn"}">{each.state}</span>',
             _format_size_change(each),
             _format_amounts(each.charged),
         )
         for each in resizes[:_MAX_LISTED]
     ]
     table = _render_table(("pod", "queue", "node", "state", "change", "charged"), rows, len(resizes), _RESIZE_NOTE)
-    return f'<section id="resizes"><h2>Resizes in progress ({len(resizes)})</h2>{table}</section>'
+    return t'<section id="resizes"><h2>Resizes in progress ({len(resizes)})</h2>{table}</section>'
 
 
 def _format_size_change(resize: ActiveResize) -> str:
@@ -346,57 +350,57 @@ def _format_size_change(resize: ActiveResize) -> str:
     return ", ".join(map(" → ".join, changes)) or "same totals"
 
 
-def _render_evictions(activity: Activity) -> str:
+def _render_evictions(activity: Activity) -> Template:
     if not (evictions := activity.evictions):
-        return ""
+        return t""
     rows = [
         (
-            safe(each.pod),
-            safe(each.queue),
-            f'{safe(each.reclaimer)} <span class="soft">{safe(each.reclaimer_queue)}</span>',
+            each.pod,
+            each.queue,
+            t'{each.reclaimer} <span class="soft">{each.reclaimer_queue}</span>',
             time_of_day(each.decided_seconds),
-            f'<span class="pill{"" if each.phase is EvictionPhase.FINISHED else " warn"}">{each.phase}</span>',
-            f'<b>{safe(each.rule)}</b> <span class="soft">{safe(replace_cores_with_cpus(each.message))}</span>'
-            + "".join(f"<br>{safe(line)}" for line in describe_pending_starts(encode_eviction(each))),
+            t'<span class="pill{"" if each.phase is EvictionPhase.FINISHED else " warn"}">{each.phase}</span>',
+            t'<b>{each.rule}</b> <span class="soft">{replace_cores_with_cpus(each.message)}</span>'
+            + join(t"", (t"<br>{line}" for line in describe_pending_starts(encode_eviction(each)))),
         )
         for each in evictions[::-1][:_MAX_LISTED]
     ]
-    note = "Newest first. An evicted pod waits like any pending pod."
+    note = t"Newest first. An evicted pod waits like any pending pod."
     table = _render_table(("pod", "queue", "evicted for", "at", "state", "rule"), rows, len(evictions), note)
-    return f'<section id="evictions"><h2>Evictions ({len(evictions)})</h2>{table}</section>'
+    return t'<section id="evictions"><h2>Evictions ({len(evictions)})</h2>{table}</section>'
 
 
-def _render_reservations(view: AccountantView) -> str:
+def _render_reservations(view: AccountantView) -> Template:
     reservations = view.capture.ledger.coming()
     if not reservations:
-        return ""
+        return t""
     rows = [
         (
-            safe(each.pod),
-            safe(each.queue),
-            safe(format_rounded(ResourceName.CPU, each.held.cpu_millis)),
-            safe(format_rounded(ResourceName.MEMORY, each.held.memory_bytes)),
+            each.pod,
+            each.queue,
+            format_rounded(ResourceName.CPU, each.held.cpu_millis),
+            format_rounded(ResourceName.MEMORY, each.held.memory_bytes),
             time_of_day(each.expires),
         )
         for each in sorted(reservations.values(), key=lambda each: each.expires)[:_MAX_LISTED]
     ]
-    note = "Growth that the webhook has admitted, and that no node has reported yet."
+    note = t"Growth that the webhook has admitted, and that no node has reported yet."
     table = _render_table(("pod", "queue", "cpu", "memory", "expires at"), rows, len(reservations), note)
-    return f"<section><h2>Pending resize reservations ({len(reservations)})</h2>{table}</section>"
+    return t"<section><h2>Pending resize reservations ({len(reservations)})</h2>{table}</section>"
 
 
 def _format_amounts(amounts: ResourceQuantities) -> str:
-    return safe(", ".join(format_rounded(*each) for each in zip(RESOURCES, amounts, strict=True) if each[1]))
+    return ", ".join(format_rounded(*each) for each in zip(RESOURCES, amounts, strict=True) if each[1])
 
 
-def _render_table(columns: Sequence[str], rows: Sequence[Sequence[str]], total: int, note: str) -> str:
-    """Render the first rows of a list of `total` items, or "" if there are none. The cells and the note are HTML."""
+def _render_table(
+    columns: Sequence[str], rows: Sequence[Sequence[Template | str]], total: int, note: Template
+) -> Template:
+    """Render the first rows of a list of `total` items, if there are any."""
     if not rows:
-        return ""
-    head = "".join(f"<th>{name}</th>" for name in columns)
-    cells = (
-        "".join(f'<td data-name="{name}">{cell}</td>' for name, cell in zip(columns, row, strict=True)) for row in rows
-    )
-    body = "".join(f"<tr>{each}</tr>" for each in cells)
-    more = f'<p class="soft">and {total - len(rows)} more</p>' if total > len(rows) else ""
-    return f'<p class="note">{note}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}'
+        return t""
+    head = [t"<th>{name}</th>" for name in columns]
+    cells = ([t'<td data-name="{name}">{cell}</td>' for name, cell in zip(columns, row, strict=True)] for row in rows)
+    body = [t"<tr>{each}</tr>" for each in cells]
+    more = t'<p class="soft">and {total - len(rows)} more</p>' if total > len(rows) else ""
+    return t'<p class="note">{note}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}'

@@ -1,13 +1,14 @@
 """The HTML elements and attributes that several sections of the status page use."""
 
 from collections.abc import Sequence
+from string.templatelib import Template
+from urllib.parse import quote
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.status_keys import NUMAEntry, PodEntry, PodIdentity, list_marks
 from pinfold.model.text.kubelet_texts import write_sentences
 from pinfold.model.text.plurals import replace_cores_with_cpus
 from pinfold.status.display.interference import has_interference
-from pinfold.support.display.html_text import query_value, safe
 
 _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 
@@ -40,30 +41,30 @@ def truncate_message(text: str) -> str:
     return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
 
 
-def render_hint(hint: str) -> str:
-    """Render a hint as a labeled paragraph, or "" if there is none."""
-    return f'<p class="wrap"><b>Hint:</b> {safe(truncate_message(hint))}</p>' if hint else ""
+def render_hint(hint: str) -> Template:
+    """Render a hint as a labeled paragraph, if there is one."""
+    return t'<p class="wrap"><b>Hint:</b> {truncate_message(hint)}</p>' if hint else t""
 
 
-def render_color_swatch(classes: str) -> str:
+def render_color_swatch(classes: str) -> Template:
     """Render a small square in the colors of these CSS classes."""
     return (
-        '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
-        f'<rect class="{safe(classes)}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'
+        t'<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
+        t'<rect class="{classes}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'
     )
 
 
-def render_explain_link(pod: PodIdentity, text: str) -> str:
+def render_explain_link(pod: PodIdentity, text: Template | str) -> Template:
     """Render a link to the pod's explanation page."""
-    return f'<a href="explain?{safe("pod=" + query_value(format_pod_name(pod)))}">{text}</a>'
+    return t'<a href="explain?pod={quote(format_pod_name(pod), safe="", errors="replace")}">{text}</a>'
 
 
-def render_highlight_attributes(key: str, cpus: CPUSet) -> str:
+def render_highlight_attributes(key: str, cpus: CPUSet) -> Template:
     """Return the HTML attributes that let the page's script highlight these CPUs on hover or keyboard focus."""
-    return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
+    return t'data-cpus="{cpus}" data-key="{key}" tabindex="0"' if cpus else t""
 
 
-def render_search_attributes(pod: PodEntry, *extra_keywords: str) -> str:
+def render_search_attributes(pod: PodEntry, *extra_keywords: str) -> Template:
     """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
     containers = [container["name"] for container in pod["containers"]]
     marks = [mark["label"] for mark in list_marks(pod)]
@@ -71,7 +72,7 @@ def render_search_attributes(pod: PodEntry, *extra_keywords: str) -> str:
     return render_keywords(pod, [*containers, pod["qos"], pod["phase"], *marks, *extra_keywords])
 
 
-def render_keywords(pod: PodIdentity, keywords: Sequence[str]) -> str:
+def render_keywords(pod: PodIdentity, keywords: Sequence[str]) -> Template:
     """Return the attributes by which the search box finds an admitted or rejected pod."""
     text = " ".join([format_pod_name(pod), *keywords])
-    return f'data-pod="{safe(format_pod_name(pod))}" data-words="{safe(text.lower())}"'
+    return t'data-pod="{format_pod_name(pod)}" data-words="{text.lower()}"'

@@ -5,9 +5,9 @@ a small SVG element, so that its CPUs have the diagram's classes, colors and too
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from string.templatelib import Template
 
 from pinfold.model.cpuset import CPUSet
-from pinfold.support.display.html_text import safe
 from pinfold.topology.display.svg import (
     CPUOwner,
     describe_hidden_parts,
@@ -42,14 +42,16 @@ grid-auto-columns:minmax(92%,1fr);overflow-x:auto;scroll-snap-type:x proximity}.
 )
 
 
-def render_map(topology: Topology, owners: Mapping[int, CPUOwner]) -> str:
+def render_map(topology: Topology, owners: Mapping[int, CPUOwner]) -> Template:
     """Render the sockets, NUMA nodes, caches and cores, with each CPU in the color of its owner."""
     boxes, _ = _render_boxes(topology_blocks(topology), {cpu.id: cpu for cpu in topology.cpus}, owners)
-    notes = "".join(f'<p class="soft">{safe(line)}</p>' for line in describe_hidden_parts(topology))
-    return f'<div class="map{" small" if len(topology.cpus) <= 64 else ""}">{boxes}{notes}</div>'
+    notes = [t'<p class="soft">{line}</p>' for line in describe_hidden_parts(topology)]
+    return t'<div class="map{" small" if len(topology.cpus) <= 64 else ""}">{boxes}{notes}</div>'
 
 
-def _render_boxes(blocks: Sequence[Block], cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> tuple[str, int]:
+def _render_boxes(
+    blocks: Sequence[Block], cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]
+) -> tuple[Template, int]:
     """Render sibling blocks. Return them with the least width of a column, in pixels."""
     parts, least = [], _HEADING_WIDTH
     for block in blocks:
@@ -59,25 +61,27 @@ def _render_boxes(blocks: Sequence[Block], cpus: Mapping[int, CPU], owners: Mapp
         least = max(least, width + _BOX_INSET)
         name, fact = format_block_heading(block)
         parts.append(
-            f'<div class="box {block.level.value}"><p title="{safe(format_block_tooltip(block), lines=True)}">'
-            f'<b>{safe(name)}</b> <span class="soft">{safe(fact)}</span></p>{content}</div>'
+            t'<div class="box {block.level.value}"><p title="{format_block_tooltip(block):lines}">'
+            t'<b>{name}</b> <span class="soft">{fact}</span></p>{content}</div>'
         )
     return _render_grid(parts, least), least
 
 
-def _render_cores(cores: Sequence[CPUSet], cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> tuple[str, int]:
+def _render_cores(
+    cores: Sequence[CPUSet], cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]
+) -> tuple[Template, int]:
     """Render the cores of one block. Return them with the least width of a row, in pixels."""
     rows = list(_group_cores(cores))
     columns = max((sum(map(len, row)) for row in rows), default=1)
     parts = [
-        f'<div class="cores" style="--cpus:{columns}">{"".join(_render_core(core, cpus, owners) for core in row)}</div>'
+        t'<div class="cores" style="--cpus:{columns}">{[_render_core(core, cpus, owners) for core in row]}</div>'
         for row in rows
     ]
     return _render_grid(parts, columns * _CPU_WIDTH), columns * _CPU_WIDTH
 
 
-def _render_grid(cells: Sequence[str], least_width: int) -> str:
-    return f'<div class="boxes" style="--least:{least_width}px">{"".join(cells)}</div>'
+def _render_grid(cells: Sequence[Template], least_width: int) -> Template:
+    return t'<div class="boxes" style="--least:{least_width}px">{cells}</div>'
 
 
 def _group_cores(cores: Sequence[CPUSet]) -> Iterator[list[CPUSet]]:
@@ -91,15 +95,15 @@ def _group_cores(cores: Sequence[CPUSet]) -> Iterator[list[CPUSet]]:
         yield row
 
 
-def _render_core(core: CPUSet, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> str:
+def _render_core(core: CPUSet, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Template:
     parts, width = [], 100 / len(core)
     for index, cpu in enumerate(core):
         owner = owners.get(cpu)
         parts.append(
-            f'<rect class="{f"cpu {owner.classes}" if owner else "cpu"}" data-cpu="{cpu}" x="{index * width:.4g}%" '
-            f'width="{width:.4g}%" height="100%"><title>{safe(format_cpu_tooltip(cpus[cpu], owner), lines=True)}</title></rect>'
-            f'<text x="{(index + 0.5) * width:.4g}%" y="50%" dy=".35em">{cpu}</text>'
+            t'<rect class="{f"cpu {owner.classes}" if owner else "cpu"}" data-cpu="{cpu}" x="{index * width:.4g}%" '
+            t'width="{width:.4g}%" height="100%"><title>{format_cpu_tooltip(cpus[cpu], owner):lines}</title></rect>'
+            t'<text x="{(index + 0.5) * width:.4g}%" y="50%" dy=".35em">{cpu}</text>'
         )
         if owner and owner.mark:  # a path has no percentages, so an inner <svg> positions it
-            parts.append(f'<svg x="{index * width:.4g}%"><path class="{owner.mark}" d="M0 0h9L0 9z"/></svg>')
-    return f'<svg style="grid-column:span {len(core)}">{"".join(parts)}</svg>'
+            parts.append(t'<svg x="{index * width:.4g}%"><path class="{owner.mark}" d="M0 0h9L0 9z"/></svg>')
+    return t'<svg style="grid-column:span {len(core)}">{parts}</svg>'

@@ -378,3 +378,10 @@ def test_no_name_or_message_adds_an_element_or_attribute() -> None:
     assert (hostile.shape, hostile.wrong, hostile.open) == (calm.shape, [], [])
     assert [name for name, _ in calm.shape].count("table") == 4, "the page has every table"
     assert page.replace("\n", "").isprintable()
+
+
+def test_name_of_a_shard_stays_one_value_in_its_links() -> None:
+    page = Outline(render_page(view_of_shards('a&"><i>', "b#c+d")))
+    links = [each["href"] for _, each in page.elements if "shard=" in each.get("href", "")]
+    assert links == ["?shard=b%23c%2Bd", "v1/queues?shard=a%26%22%3E%3Ci%3E"]
+    assert 'Shard: a&"><i> (others: b#c+d )' in page.text

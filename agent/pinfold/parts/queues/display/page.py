@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from string.templatelib import Template
+from urllib.parse import quote
 
 from pinfold.checkpoints.formats.evictions import describe_pending_starts, encode_eviction
 from pinfold.model.eviction import EvictionPhase
@@ -104,7 +105,7 @@ def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY, node_pa
     node_page: the URL of the status page of the agent that hosts the accountant, if any.
     """
     link = t'<a href="{node_page}">Node status</a>' if node_page else ""
-    shard = f"?shard={view.part.name}" if view.part.others else ""
+    shard = f"?shard={quote(view.part.name)}" if view.part.others else ""
     if view.part.others:
         activity = replace(activity, resizes=tuple(each for each in activity.resizes if each.queue in view.shares))
     parts = [
@@ -166,7 +167,7 @@ def _render_summary(view: AccountantView, activity: Activity) -> Template:
     if (unqueued := view.snapshot.unknown.get("")) is not None:
         facts.append(t"Pods in no queue: <b>{unqueued.pods}</b>")
     if view.part.shard is not None:
-        others = [t'<a href="?shard={name}">{name}</a>' for name in view.part.others]
+        others = [t'<a href="?shard={quote(name)}">{name}</a>' for name in view.part.others]
         facts.insert(0, t"Shard: <b>{view.part.name}</b>" + (t" (others: {join(t', ', others)})" if others else t""))
     items = [t"<li>{fact}</li>" for fact in facts]
     return t'<section aria-label="Summary">{join(t" ", pills)}<ul class="facts">{items}</ul></section>'

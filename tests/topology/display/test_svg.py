@@ -77,26 +77,9 @@ def test_blocks_stay_inside_parent_and_do_not_overlap(machine: str) -> None:
                 assert apart or y + box_height <= other_y or other_y + other_height <= y
 
 
-def test_cpus_are_colored_by_owner_and_owners_appear_in_legend() -> None:
-    topology = read_topology(FIXTURES / "two-socket-smt")
-    owners = {cpu: CPUOwner("shared pool", "shared") for cpu in range(32)} | {
-        cpu: CPUOwner("default/db: main", "owner-0") for cpu in (1, 17)
-    }
-    picture = render_svg(topology, owners)
-    colored = {
-        int(square.get("data-cpu", "")) for square in cpu_squares(picture) if square.get("class") == "cpu owner-0"
-    }
-    assert colored == {1, 17}
-    assert ">default/db: main: 2 CPUs</text>" in picture
-    assert ">shared pool: 30 CPUs</text>" in picture
-
-
-def test_labels_are_escaped() -> None:
-    topology = read_topology(FIXTURES / "q-no-l3")
-    hostile = "</text><script>alert('x')</script>&\"'"
-    picture = render_svg(topology, {0: CPUOwner(hostile, "owner-1")})
-    assert "<script" not in picture
-    assert [element.tag for element in ElementTree.fromstring(picture).iter() if "script" in element.tag] == []
+def test_tooltip_of_a_cpu_has_several_lines() -> None:
+    square = cpu_squares(render_svg(read_topology(FIXTURES / "two-socket-smt")))[0]
+    assert square.findtext(f"{SVG}title", "").splitlines()[:2] == ["CPU 0", "core of CPU 0, NUMA node 0"]
 
 
 @pytest.mark.parametrize("css_class", ["", "Owner", "owner 1", 'a"b', "a;b", "-a"])

@@ -1,7 +1,7 @@
-"""Renders the CPU topology as an SVG diagram: sockets, NUMA nodes, caches, cores, and CPUs colored by owner.
+"""Renders the CPU topology as an SVG diagram: sockets, NUMA nodes, caches, cores and CPUs.
 
-`pinfold topology -o svg` prints it. It has no script or external asset, and all text is escaped.
-Colors follow the viewer's light or dark theme. Each CPU square has `data-cpu`, its CSS classes and a tooltip.
+`pinfold topology -o svg` prints it. It has no script or external asset, and its colors follow the viewer's light or dark
+theme. Each CPU square has `data-cpu` and a tooltip. The status page's map shares the texts, and adds the owners' colors.
 """
 
 import re
@@ -63,7 +63,7 @@ OWNER_LOOKS = HUES * len(_BORDERS)  # the n-th owner gets the class owner-(n mod
 
 @dataclass(frozen=True, slots=True)
 class CPUOwner:
-    """The owner of a CPU, with its label and style in the diagram.
+    """The owner of a CPU, with its label and style on the status page.
 
     Raises ValueError if `css_class` is not a plain lower-case name.
     """
@@ -85,24 +85,17 @@ class CPUOwner:
         return " ".join(filter(None, (self.css_class, "pooled" if self.pooled else "", self.use)))
 
 
-def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> Rendered:
-    """Render the topology as one <svg> element.
-
-    owners: the owner of each CPU. CPUs without an owner get a neutral color.
-    legend: whether to list the owners below the diagram.
-    """
-    owners = owners or {}
+def render_svg(topology: Topology) -> Rendered:
+    """Render the topology as one <svg> element."""
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
-    footer = [
-        *(("", line) for line in describe_hidden_parts(topology)),
-        *(_build_legend_lines(owners) if legend else ()),
-    ]
-    width = max(width, *(_estimate_footer_width(line) for line in footer), 260)
+    footer = describe_hidden_parts(topology)
+    width = max(width, *(min(MAX_WIDTH, len(line) * 6.4 + 20) for line in footer), 260)
     total_height = height + 2 * _MARGIN + (GAP + len(footer) * _LINE if footer else 0)
     cpus = {cpu.id: cpu for cpu in topology.cpus}
     parts = [_render_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
-    parts += [*_render_block(block, cpus, owners) for block in placed]
-    parts += [_render_footer_line(line, height + GAP + (index + 1) * _LINE) for index, line in enumerate(footer)]
+    parts += [*_render_block(block, cpus) for block in placed]
+    for number, line in enumerate(footer, start=1):
+        parts.append(t'<text class="fact" x="0" y="{height + GAP + number * _LINE:.1f}">{line}</text>')
     return render(join(t"\n", parts) + t"\n</g></svg>\n")
 
 
@@ -184,9 +177,7 @@ def _render_css_color_rules(color_scheme: int) -> str:
     )
 
 
-def _render_block(
-    placed_block: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]
-) -> Iterator[Template]:
+def _render_block(placed_block: PlacedBlock, cpus: Mapping[int, CPU]) -> Iterator[Template]:
     block = placed_block.block
     name, fact = format_block_heading(block)
     yield t'<g transform="translate({placed_block.x:.1f} {placed_block.y:.1f})">'
@@ -197,9 +188,9 @@ def _render_block(
         t'<tspan class="fact">{fact}</tspan></text>'
     )
     for inner in placed_block.inner:
-        yield from _render_block(inner, cpus, owners)
+        yield from _render_block(inner, cpus)
     for core in placed_block.cores:
-        yield from _render_core(core, cpus, owners)
+        yield from _render_core(core, cpus)
     yield t"</g>"
 
 
@@ -214,7 +205,7 @@ def format_block_tooltip(block: Block) -> str:
     )
 
 
-def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[Template]:
+def _render_core(core: PlacedCore, cpus: Mapping[int, CPU]) -> Iterator[Template]:
     yield (
         t'<g transform="translate({core.x:.1f} {core.y:.1f})">'
         t'<rect class="core" width="{core.width:.1f}" height="{core.height:.1f}" rx="3"/>'
@@ -222,17 +213,11 @@ def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int,
     for index, cpu in enumerate(core.cpus):
         x = 2 + index % core.columns * core.cell
         y = 2 + index // core.columns * core.cell
-        owner = owners.get(cpu)
-        classes = f"cpu {owner.classes}" if owner else "cpu"
         yield (
-            t'<rect class="{classes}" data-cpu="{cpu}" x="{x + 0.5}" y="{y + 0.5}" width="{core.cell - 1}" '
-            t'height="{core.cell - 1}" rx="2"><title>{format_cpu_tooltip(cpus[cpu], owner):lines}</title></rect>'
+            t'<rect class="cpu" data-cpu="{cpu}" x="{x + 0.5}" y="{y + 0.5}" width="{core.cell - 1}" '
+            t'height="{core.cell - 1}" rx="2"><title>{format_cpu_tooltip(cpus[cpu], None):lines}</title></rect>'
             t'<text class="ink number" x="{x + core.cell / 2}" y="{y + core.cell / 2}" dy=".35em">{cpu}</text>'
         )
-        if owner and owner.mark:
-            side = core.cell * 0.42
-            corner = f"M{x + core.cell - 0.5} {y + 0.5}v{side:.1f}l-{side:.1f}-{side:.1f}z"
-            yield t'<path class="{owner.mark}" d="{corner}" pointer-events="none"/>'
     yield t"</g>"
 
 
@@ -257,24 +242,6 @@ def describe_hidden_parts(topology: Topology) -> list[str]:
 def _describe_cpuless_node(node: NUMANode) -> str:
     near = [f"nearest CPUs {node.local_cpus}"] if node.local_cpus else []
     return f"NUMA node {node.id}: " + ", ".join([node.kind.value, *node_facts(node), *near])
-
-
-def _build_legend_lines(owners: Mapping[int, CPUOwner]) -> list[tuple[str, str]]:
-    """Return one legend line per owner, ordered by lowest CPU."""
-    counts: dict[CPUOwner, int] = {}
-    for cpu in sorted(owners):
-        counts[owners[cpu]] = counts.get(owners[cpu], 0) + 1
-    return [(owner.classes, f"{owner.label}: {format_count(count, 'CPU')}") for owner, count in counts.items()]
-
-
-def _estimate_footer_width(line: tuple[str, str]) -> float:
-    return min(MAX_WIDTH, len(line[1]) * 6.4 + 20)
-
-
-def _render_footer_line(line: tuple[str, str], y: float) -> Template:
-    css_class, text = line
-    swatch = t'<rect class="{css_class}" y="{y - 10:.1f}" width="12" height="12" rx="2"/>' if css_class else ""
-    return t'{swatch}<text class="fact" x="{18 if css_class else 0}" y="{y:.1f}">{text}</text>'
 
 
 # Layout: sizes and positions are in pixels, relative to the enclosing block.

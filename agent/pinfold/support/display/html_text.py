@@ -23,10 +23,8 @@ def render(markup: Template) -> Rendered:
     for part in markup:
         if isinstance(part, str):
             html += part
-        elif part.conversion:
-            html += _render_value(convert(part.value, part.conversion), part.format_spec)
         else:
-            html += _render_value(part.value, part.format_spec)
+            html += _render_value(convert(part.value, part.conversion), part.format_spec)
     return Rendered(html)
 
 

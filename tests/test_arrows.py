@@ -52,6 +52,7 @@ IMPURE = {
     "shutil", "tempfile", "signal", "fcntl", "select", "selectors", "http", "urllib", "uuid", "grpc", "jeepney", "psutil",
     "pyudev", "click", "multiprocessing", "concurrent", "ctypes",
 }  # fmt: skip
+PURE_NAMES = {"pathlib.PurePosixPath", "urllib.parse.quote"}  # in those modules, but without I/O
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 # ruff's formatter puts each statement on a line of its own.
 IMPORT = re.compile(
@@ -150,7 +151,7 @@ def test_pure_modules_import_only_pure_modules() -> None:
         assert not is_pure(user) or is_pure(used) or is_message, f"{user} imports {used}"
     for module in filter(is_pure, list_modules()):
         for name in list_imported_names(module):
-            is_impure = name.split(".")[0] in IMPURE and name != "pathlib.PurePosixPath"  # PurePosixPath does no I/O
+            is_impure = name.split(".")[0] in IMPURE and name not in PURE_NAMES
             assert not is_impure, f"{module} imports {name}"
 
 

@@ -1,5 +1,6 @@
 """An unplaced pod follows edits of its annotations, and its message follows the node. Only readers pay for advice."""
 
+import random
 import threading
 from dataclasses import replace
 
@@ -11,9 +12,12 @@ from pinfold.explain.rules.advice import AdmissionTrials
 from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.explain.rules.waiting import WaitingPods
 from pinfold.model.cpuset import CPUSet
+from pinfold.model.devices import NO_DEVICES
 from pinfold.model.pod import PREFER_ISOLATED
+from pinfold.model.quantity import Quantity
 from pinfold.model.state import EMPTY_STATE
 from pinfold.pods.desired import DesiredPod
+from pinfold.pods.formats.pods import decode_pod
 from pinfold.policies.grants import fresh
 from pinfold.policies.node_fit import NodeCapacity
 from pinfold.reconcile.decide import decide
@@ -132,9 +136,93 @@ def test_advice_for_waiting_resizes_skips_only_trials_that_change_nothing(monkey
     waiting = WaitingPods(managers, CAPACITY, state, Observation())
     assert (waiting.shown_state, attempts) == (state, [])
     hints, needed = waiting.resize_hints, len(attempts)
-    monkeypatch.setattr(resizes, "surely_lacks_cpus", lambda *_: False)
+    monkeypatch.setattr(resizes, "surely_lacks_room", lambda *_: False)
     assert replace(waiting).resize_hints == hints
     assert (len(hints), len(attempts) - needed > 4 * needed) == (3, True)
+
+
+def make_sized_pod(name, sizes):
+    """Return a Guaranteed pod. sizes: the CPUs and GiB of an init container, a sidecar and two app containers, or None."""
+    containers = [
+        {
+            "name": f"c{number}",
+            "resources": {key: {"cpu": size[0], "memory": size[1]} for key in ("requests", "limits")},
+        }
+        if size
+        else None
+        for number, size in enumerate(sizes)
+    ]
+    init, sidecar, *apps = containers
+    first = [init, sidecar and sidecar | {"restartPolicy": "Always"}]
+    spec = {"initContainers": list(filter(None, first)), "containers": list(filter(None, apps))}
+    return decode_pod({"metadata": {"name": name, "namespace": "test", "uid": name}, "spec": spec})
+
+
+def make_node_with_resizes(chance):
+    """Return a crowded node whose first pods have been asked to change their CPUs and memory."""
+    managers = nodes.managers(
+        nodes.machine({number: f"{8 * number}-{8 * number + 7}" for number in range(3)}),
+        memory_policy=chance.choice(("Static", "Static", "None")),
+        scope=chance.choice(("pod", "container")),
+        topology_policy=chance.choice(("single-numa-node", "restricted", "restricted", "best-effort")),
+    )
+    gates = replace(
+        managers.gates,
+        in_place_pod_vertical_scaling_exclusive_cpus=True,
+        in_place_pod_vertical_scaling_exclusive_memory=True,
+    )
+    managers, source = replace(managers, gates=gates), chance.choice(("kubelet", "manifests"))
+    amounts = {"cpu": Quantity.of(100), "memory": Quantity.of(100 << 30)}
+    capacity = NodeCapacity(amounts, amounts, has_kubelet=source == "kubelet")
+
+    def choose_size(share):
+        return (chance.choice(("100m", "1", "1", "2")), chance.choice(("512Mi", "1Gi", "2Gi"))) * (
+            chance.random() < share
+        )
+
+    def resize(size):
+        cpu = chance.choice((size[0], size[0], "1", "3", "5", "9")) if size[0].isdigit() else size[0]
+        return cpu, chance.choice((size[1], size[1], "256Mi", "3Gi", "5Gi", "9Gi"))
+
+    sizes = [[choose_size(share) for share in (0.6, 0.3, 1, 0.3)] for _ in range(8)]
+    state = replace(EMPTY_STATE, grants=fresh(managers))
+    for step in ("admit", "resize"):
+        if step == "resize":
+            sizes[:3] = [
+                [resize(size) if size and chance.random() < 0.7 else size for size in own] for own in sizes[:3]
+            ]
+        pods = [make_sized_pod(f"p{number}", own) for number, own in enumerate(sizes)]
+        seen = Observation([DesiredPod(pod, source) for pod in pods])
+        state = decide(managers, capacity, state, seen, {}).state
+    return WaitingPods(managers, capacity, state, seen).start_run().as_admission_node()
+
+
+def list_trial_results(node):
+    finder = RemedyFinder(node, NO_DEVICES, ())
+    return [*map(finder.find, finder.waiting), *(finder.delete(uid).state.grants for uid in node.state.pods)]
+
+
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 300), marks=pytest.mark.long)], ids=str)
+def test_counting_changes_the_result_of_no_trial(monkeypatch, seeds):
+    for seed in seeds:
+        node = make_node_with_resizes(random.Random(seed))
+        counted = list_trial_results(node)
+        with monkeypatch.context() as patch:
+            patch.setattr(resizes, "surely_lacks_room", lambda *_: False)
+            assert list_trial_results(node) == counted, seed
+
+
+@pytest.mark.parametrize("size", [("7", "1Gi"), ("1", "7Gi")], ids=["CPUs", "memory"])
+def test_no_trial_repeats_a_resize_with_an_init_container_that_lacks_more_than_a_neighbor_has(monkeypatch, size):
+    machine = nodes.machine({0: "0-7", 1: "8-15"})
+    managers = nodes.managers(machine, memory_policy="Static", topology_policy="single-numa-node")
+    pods = [make_sized_pod(f"p{number}", [("1", "1Gi"), None, ("1", "1Gi")]) for number in range(7)]
+    state = run(managers, None, *pods)
+    state = run(managers, state, make_sized_pod("p0", [("1", "1Gi"), None, size]), *pods[1:])
+    attempts = record_threads(monkeypatch, resizes, "resize_granted")
+    hints = WaitingPods(managers, CAPACITY, state, Observation()).resize_hints
+    assert hints["p0"].startswith("recreate the pod with the new size")
+    assert len(attempts) <= 2  # with the two less strict policies
 
 
 def test_size_search_sums_the_containers_of_a_rejected_pod_only_a_few_times(monkeypatch):

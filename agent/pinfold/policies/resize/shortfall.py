@@ -18,7 +18,7 @@ from pinfold.policies.memorymanager.init_blocks import find_init_requests
 from pinfold.policies.memorymanager.static import release
 from pinfold.policies.memorymanager.tables import charged_blocks
 from pinfold.policies.node_fit import OutOfResource
-from pinfold.policies.peak import find_init_shortage, find_peak, list_init_containers
+from pinfold.policies.peak import find_init_shortage, find_peak, list_init_containers, sum_blocks
 from pinfold.policies.topologymanager.options import TopologyPolicyName, TopologyScope
 from pinfold.policies.topologymanager.providers import memory_family
 
@@ -37,18 +37,27 @@ def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shor
     )
 
 
-def surely_lacks_cpus(managers: Managers, grants: Grants, pod: Pod) -> bool:
+def surely_lacks_room(managers: Managers, grants: Grants, pod: Pod) -> bool:
     """Return whether counting shows that a pod with exclusive CPUs cannot grow to this size. False proves nothing."""
     manager, held = managers.cpu, grants.cpu.held_by(pod.uid)
-    if manager is None or not held or pod.uid in grants.cpu.pod_entries or list_init_containers(pod):
+    if manager is None or not held or pod.uid in grants.cpu.pod_entries:
         return False
-    total = sum(exclusive_requests(pod, managers.gates).cpus.values())
+    asked, init = exclusive_requests(pod, managers.gates), list_init_containers(pod)
+    peak = find_peak(pod, asked.cpus, asked.memory)
+    lasting = find_peak(pod, without_keys(asked.cpus, init), without_keys(asked.memory, init))
+    blocks = charged_blocks(grants.memory, pod.uid)
     free = manager.unallocated_cpus(grants.cpu) - manager.reserved
-    own = (numa_nodes_of(manager.topology, held) or 0) | nodes_of(charged_blocks(grants.memory, pod.uid))
+    own = (numa_nodes_of(manager.topology, held) or 0) | nodes_of(blocks)
     is_plain = own.bit_count() == 1 and not (manager.isolated or manager.options.align_by_socket)
-    if is_plain and required_numa_nodes(managers, free, own, total) == own:
+    if is_plain and required_numa_nodes(managers, free, own, peak.cpus) == own:
         free &= cpus_of_numa_nodes(manager, own)
-    return total > len(held) + len(free)
+        if managers.memory is not None and blocks:
+            tables = grants.memory.machine[node_ids(own)[0]].memory
+            stays = all(kind in tables and size <= tables[kind].allocatable for kind, size in peak.memory.items())
+            sizes = sum_blocks(blocks)
+            if stays and any(size > sizes[kind] + tables[kind].free for kind, size in lasting.memory.items()):
+                return True
+    return lasting.cpus > len(held) + len(free)
 
 
 def _compute_cpu_shortfalls(

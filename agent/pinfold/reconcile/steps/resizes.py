@@ -17,7 +17,7 @@ from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.policies.rejection import PAUSED_MESSAGE
 from pinfold.policies.resize.decide import ResizeResult, decide_resize, retry_order
 from pinfold.policies.resize.granted import resize_granted, unpin_ineligible
-from pinfold.policies.resize.shortfall import pinned_shortfall, surely_lacks_cpus
+from pinfold.policies.resize.shortfall import pinned_shortfall, surely_lacks_room
 from pinfold.policies.resize.state import answered
 from pinfold.policies.start_cpus import with_start_cpus
 from pinfold.reconcile import resize_events
@@ -91,8 +91,8 @@ def _is_futile(run: Reconciliation, record: PodRecord) -> bool:
     managers, grants = run.managers, run.state.grants
     if not admitted_by_kubelet(record.source):
         is_short = record.degraded is not None
-        return not is_short and surely_lacks_cpus(managers, grants, record.resize.desired or record.pod)
-    return surely_lacks_cpus(managers, grants, record.pod) and len(find_differences(managers, grants, record)) == 1
+        return not is_short and surely_lacks_room(managers, grants, record.resize.desired or record.pod)
+    return surely_lacks_room(managers, grants, record.pod) and len(find_differences(managers, grants, record)) == 1
 
 
 def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:

@@ -80,6 +80,11 @@ def _pods() -> list[Limit]:
             documents.MAX_NODES,
             "The document is rejected.",
         ),
+        (
+            "What YAML aliases add to a document, as a multiple of its length (10 for the part beyond 1 MiB)",
+            documents.MAX_EXPANSION,
+            "The document is rejected.",
+        ),
         ("Digits of a resource quantity", quantity.MAX_WHOLE_DIGITS, "The quantity counts as 2^63 − 1."),
         ("Unfinished pods from one kubelet or API server source", listed_pods.MAX_PODS, _BAD_SOURCE),
         ("Pods from one such source, including finished ones", listed_pods.MAX_LISTED_PODS, _BAD_SOURCE),

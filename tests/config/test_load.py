@@ -113,8 +113,8 @@ def alias_bomb(link: str) -> str:
         ("node: &n [*n]\n", [], "undefined or recursive"),
         (f"a: {'[' * 2000}\n", [], "nest"),  # libyaml's limit, or else pinfold's
         ("a: \0\n", [], "NUL characters"),
-        (alias_bomb("a{1}: &a{1} [{0}]"), [], "more than 10000 values"),
-        (alias_bomb("a{1}: &a{1} {{<<: [{0}]}}"), [], "more than 10000 values"),
+        (alias_bomb("a{1}: &a{1} [{0}]"), [], "aliases expand the document"),
+        (alias_bomb("a{1}: &a{1} {{<<: {{b: [{0}]}}}}"), [], "aliases expand the document"),
         ("state: {directory: ''}\n", [], "config.yaml:1: state.directory"),
         ("", ["control.socket="], "flag: control.socket"),
         ("", ["podResources.clients.a.socket="], "flag: podResources.clients.a.socket"),

@@ -166,7 +166,9 @@ def _yaml_nested_through_aliases() -> str:
         pytest.param("a: !x {}", 1, "the tag '!x' is not allowed", id="an own tag"),
         pytest.param("a: *b", 1, "alias *b", id="undefined alias"),
         pytest.param("a: &a [*a]", 1, "alias *a", id="recursive alias"),
-        pytest.param(_alias_bomb(12), 6, "expands to more than", id="a billion laughs"),
+        pytest.param(_alias_bomb(12), 4, "aliases expand the document", id="a billion laughs"),
+        pytest.param(f"{_alias_bomb(12)}\n# {'x' * 99_999}", 6, "more than 100000 values", id="the same, padded"),
+        pytest.param("a: &a b\n*a : c", 2, "a key must be a string", id="an alias as key"),
         pytest.param(_yaml_nested_through_aliases(), 2, "nested more than", id="aliases that nest"),
         pytest.param("[" * (MAX_DEPTH + 1) + "]" * (MAX_DEPTH + 1), 1, "nested more than", id="deep lists"),
         pytest.param("[" * 100_000, 1, "", id="very deep lists"),
@@ -334,6 +336,12 @@ def test_document_size_limit_applies_to_each_list_item_separately() -> None:
     assert len(list(read_yaml_objects(text, max_values=10))) == 51
     with pytest.raises(DocumentError, match="more than 10 values"):
         list(read_yaml_objects("items:\n- {kind: A, b: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]}\n", max_values=10))
+
+
+def test_list_of_pods_may_repeat_one_pod_through_merge_keys() -> None:
+    pod = {"kind": "Pod", "spec": {"containers": [{"name": f"c{n}", "image": "registry/shop:1"} for n in range(20)]}}
+    text = f"items:\n- &pod {json.dumps(pod)}\n" + "- {<<: *pod, metadata: {name: a}}\n" * 2000
+    assert list(read_yaml_objects(text))[1:-1] == [pod | {"metadata": {"name": "a"}}] * 2000
 
 
 def test_reports_unrendered_template() -> None:

@@ -9,10 +9,12 @@ in indentation (`pinfold.support.parsing.invisible`).
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from math import isfinite
+from typing import Any
 
 import yaml
 
@@ -30,12 +32,17 @@ MAX_BYTES = 512 * 1024  # real pod files are a few KiB; parsing this much takes 
 MAX_DEPTH = 60  # core/v1 needs about 15
 MAX_NODES = 100_000  # values per document, after expanding YAML aliases
 MAX_NUMBER = 64  # characters; a longer number is parsed as a string
+# What YAML aliases may add to a document, as a multiple of its length. go-yaml has the same limit ("excessive aliasing").
+MAX_EXPANSION = 100
+_LARGE_EXPANSION = 10  # the multiple beyond `_SMALL_DOCUMENT`, so that a few megabytes cannot fill a gigabyte
+_SMALL_DOCUMENT = 1 << 20  # characters
+_VALUE_CHARACTERS = 16  # what a value counts as, in addition to the characters of its strings
 
 type Value = bool | int | float | str | Sequence[Value] | Mapping[str, Value] | None
 
 _LINE_BREAKS = "\n\r\x85\u2028\u2029"  # the line breaks of YAML 1.1
-# a document marker; YAML allows no other line to start like this
-_DOCUMENT_MARKER = re.compile(rf"(?:\A|(?<=[{_LINE_BREAKS}]))(?:---|\.\.\.)(?=\s|\Z)")
+# A document marker; YAML allows no other line to start like this. The search is fastest with the literal text first.
+_DOCUMENT_MARKER = re.compile(rf"(?:---|\.\.\.)(?<![^{_LINE_BREAKS}]...)(?=\s|\Z)")
 _CONTENT_LINE = re.compile(
     rf"(?:\A|(?<=[{_LINE_BREAKS}]))(?!%)[^\S{_LINE_BREAKS}]*[^\s#]"
 )  # a line that is not blank, a comment or a directive
@@ -256,15 +263,13 @@ def read_yaml(
 
     Raises DocumentError, with the line number, if the document is invalid.
     """
-    builder = _YamlValueBuilder(first_line, max_values, allow_duplicate_keys=allow_duplicate_keys)
+    reader = _YamlReader(text, first_line, max_values, allow_duplicate_keys, allow_invisible_characters)
     try:
-        for _ in _parse_yaml_events(text, builder, allow_invisible_characters=allow_invisible_characters):
-            pass
+        return reader.read_document()
     except DocumentError:
         if allow_invisible_characters:  # the document is invalid anyway, and such a character may be the cause
             read_yaml(text, first_line, max_values, allow_duplicate_keys=allow_duplicate_keys)
         raise
-    return builder.build_document()
 
 
 def read_yaml_objects(text: str, first_line: int = 1, max_values: int = MAX_NODES) -> Iterator[Value]:
@@ -277,45 +282,7 @@ def read_yaml_objects(text: str, first_line: int = 1, max_values: int = MAX_NODE
 
     Raises DocumentError, possibly after some objects have been yielded.
     """
-    builder = _YamlValueBuilder(first_line, max_values, stream_items=True)
-    yield from _parse_yaml_events(text, builder)
-    yield builder.build_document().value
-
-
-def _parse_yaml_events(
-    text: str, builder: _YamlValueBuilder, *, allow_invisible_characters: bool = False
-) -> Iterator[Value]:
-    """Feed YAML parser events to `builder`, yielding each Kubernetes List item once it is complete. Raises DocumentError."""
-    first_line = builder.first_line
-    check = (
-        _InvisibleCharacterCheck(text, first_line)
-        if not allow_invisible_characters and find_invisible_character(text)
-        else None
-    )
-    try:
-        for event in yaml.parse(text, Loader=yaml.CSafeLoader):
-            if check is not None:
-                check.check_event(event, is_key=builder.expects_key)
-            builder.add_event(event)
-            if builder.ready:
-                yield from builder.ready
-                builder.ready.clear()
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark
-        if check is not None and mark is not None:
-            check.check_syntax_error_cause(mark.line)
-        line = first_line if mark is None else first_line + min(mark.line, _count_line_breaks(text.rstrip()))
-        raise DocumentError(
-            line, f"invalid YAML: {_guess_syntax_error_cause(text, mark) or error.problem or 'syntax error'}"
-        ) from error
-    except yaml.YAMLError as error:
-        raise DocumentError(first_line, f"invalid YAML: {str(error).splitlines()[0]}") from error
-    except InvisibleCharacterError:
-        raise
-    except DocumentError as error:
-        if "{{" in "".join(text.splitlines()[error.line - first_line : error.line - first_line + 1]):
-            raise DocumentError(error.line, "found template syntax {{ }}; render the template first") from error
-        raise
+    return _YamlReader(text, first_line, max_values).read_objects()
 
 
 class _InvisibleCharacterCheck:
@@ -329,12 +296,12 @@ class _InvisibleCharacterCheck:
             if line.startswith("\ufeff"):  # libyaml drops a byte order mark, but counts it as indentation
                 self._raise_if_invisible(number, line[0])
 
-    def check_event(self, event: yaml.Event, *, is_key: bool) -> None:
+    def check_event(self, event: yaml.ScalarEvent, *, is_key: bool) -> None:
         """Raise InvisibleCharacterError if a YAML scalar has an invisible character in a key or in indentation.
 
         Indentation is checked only for plain (unquoted) scalars, because only they can absorb a misindented line.
         """
-        if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
+        if event.start_mark is None or event.end_mark is None:
             return
         start, end = event.start_mark.line, event.end_mark.line
         self._parsed = end if event.style else start
@@ -379,156 +346,223 @@ def _guess_syntax_error_cause(text: str, mark: yaml.Mark | None) -> str:
     return "" if text[mark.index :].strip() else "unexpected end of input; the file may be truncated"
 
 
-@dataclass(slots=True)
-class _ParsedValue:
-    """A fully parsed value with its line numbers, its size after alias expansion, and its depth."""
+class _YamlReader:
+    """Builds one document from libyaml's events. An export has millions of them, so a line number is computed only on demand.
 
-    value: Value
-    lines: Lines
-    size: int = 1
-    depth: int = 1
-
-
-@dataclass(slots=True)
-class _UnfinishedCollection:
-    """A mapping or list that is still being parsed."""
-
-    anchor: str | None
-    lines: Lines
-    is_mapping: bool
-    mapping: dict[str, Value] = field(default_factory=dict)
-    items: list[Value] = field(default_factory=list)
-    merged_keys: set[str] = field(default_factory=set)  # those in `mapping` that only a `<<` has set
-    key: str | None = None  # the key whose value comes next
-    key_line: int = 0
-    key_merges: bool = False
-    size: int = 1
-    depth: int = 1
-
-
-class _YamlValueBuilder:
-    """A non-recursive builder that assembles a value from YAML parser events.
-
-    Values that are expanded from YAML aliases count towards the size and depth limits.
-
-    stream_items: whether to stream the items of a Kubernetes List. If so, each finished item that has a `kind` is appended
-        to `ready`, and line numbers are not recorded.
+    A method fills in the `lines` of the value that it reads, unless they are None. `depth` counts the collections around a value.
     """
 
     def __init__(
-        self, first_line: int, max_values: int, *, stream_items: bool = False, allow_duplicate_keys: bool = False
+        self,
+        text: str,
+        first_line: int,
+        max_values: int,
+        allow_duplicate_keys: bool = False,
+        allow_invisible_characters: bool = False,
     ) -> None:
-        self.first_line = first_line
-        self.ready: list[Value] = []
-        self._max_values = max_values
-        self._stream_items = stream_items
-        self._allow_duplicates = allow_duplicate_keys
-        self._open: list[_UnfinishedCollection] = []
-        self._anchors: dict[str, _ParsedValue] = {}
-        self._roots: list[_ParsedValue] = []
+        self._text = text
+        self._first_line = first_line
+        self._max_values = self._values_left = max_values
+        self._allow_duplicate_keys = allow_duplicate_keys
+        self._parser = yaml.CSafeLoader(text)
+        self._next_event: Callable[[], Any] = self._parser.get_event
+        self._anchors: dict[str, tuple[Value, Lines | None]] = {}
+        small = min(len(text), _SMALL_DOCUMENT)
+        self._expansion_left = MAX_EXPANSION * small + _LARGE_EXPANSION * (len(text) - small)
+        needs_check = not allow_invisible_characters and find_invisible_character(text)
+        self._check = _InvisibleCharacterCheck(text, first_line) if needs_check else None
 
-    @property
-    def expects_key(self) -> bool:
-        return bool(self._open) and self._open[-1].is_mapping and self._open[-1].key is None
+    def read_document(self) -> Document:
+        with self._reading_root() as event:
+            lines = self._start_lines(event)
+            return Document(self._read_value(event, 0, lines), lines)
 
-    def build_document(self) -> Document:
-        if len(self._roots) != 1:
-            raise DocumentError(self.first_line, f"expected one document, found {len(self._roots)}")
-        return Document(self._roots[0].value, self._roots[0].lines)
-
-    def add_event(self, event: yaml.Event) -> None:
-        line = self.first_line if event.start_mark is None else self.first_line + event.start_mark.line
-        if isinstance(event, yaml.ScalarEvent):
-            if self.expects_key:
-                _set_current_mapping_key(self._open[-1], event, line, self._allow_duplicates)
+    def read_objects(self) -> Iterator[Value]:
+        """Yield each of the `items` that has a `kind`, and then the rest of the document."""
+        with self._reading_root() as event:
+            if type(event) is yaml.MappingStartEvent:
+                self._check_tag(event)
+                members, merged_keys = dict[str, Value](), set[str]()
+                while self._read_members(members, merged_keys, 1, None, stops_at_items=True):
+                    members["items"] = yield from self._read_list_items()
+                root: Value = members
             else:
-                value = _resolve_scalar_event(event, line)
-                lines = Lines(line, {}, value is None and not event.value)
-                self._add_to_parent(_ParsedValue(value, lines), event.anchor, line)
-        elif isinstance(event, yaml.CollectionStartEvent):
-            _check_yaml_tag(event, line)
-            if self.expects_key:
-                raise DocumentError(line, "a key must be a string")
-            if len(self._open) >= MAX_DEPTH:
-                raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
-            lines = Lines(line, key_line=self._open[-1].key_line if self._open else 0)
-            self._open.append(_UnfinishedCollection(event.anchor, lines, isinstance(event, yaml.MappingStartEvent)))
-        elif isinstance(event, yaml.CollectionEndEvent):
-            done = self._open.pop()
-            value = done.mapping if done.is_mapping else done.items
-            self._add_to_parent(_ParsedValue(value, done.lines, done.size, done.depth), done.anchor, line)
-        elif isinstance(event, yaml.AliasEvent):
-            if event.anchor not in self._anchors:
-                raise DocumentError(line, f"alias *{event.anchor} is undefined or recursive")
-            self._add_to_parent(self._anchors[event.anchor], None, line)
+                root = self._read_value(event, 0, None)
+        yield root
 
-    def _add_to_parent(self, child: _ParsedValue, anchor: str | None, line: int) -> None:
-        if anchor is not None:
-            self._anchors[anchor] = child
-        if not self._open:
-            self._roots.append(child)
-            return
-        parent = self._open[-1]
-        is_item = self._stream_items and len(self._open) == 2 and self._open[0].key == "items" and not parent.is_mapping
-        if is_item and isinstance(child.value, Mapping):  # the limit applies to each object, not to the List
-            (self.ready if "kind" in child.value else parent.items).append(child.value)
-            return
-        parent.size += child.size
-        if parent.depth <= child.depth:
-            parent.depth = child.depth + 1
-        if parent.size > self._max_values:
-            raise DocumentError(line, f"the document expands to more than {self._max_values} values")
-        if len(self._open) + child.depth > MAX_DEPTH:
-            raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
-        if not parent.is_mapping:
-            if not self._stream_items:
-                parent.lines.members[str(len(parent.items))] = child.lines
-            parent.items.append(child.value)
-        elif parent.key_merges:
-            _merge_mappings(parent, child.value, line)
-            parent.key, parent.key_merges = None, False
-        elif parent.key is not None:
-            if not self._stream_items:
-                parent.lines.members[parent.key] = child.lines
-            parent.mapping[parent.key] = child.value
-            parent.key = None
+    def _read_list_items(self) -> Generator[Value, None, list[Value]]:
+        """Yield the items that have a `kind`, and return the others. The limit on values applies to each item."""
+        self._check_tag(self._next_event())
+        others, left_for_list = [], self._values_left
+        while type(event := self._next_event()) is not yaml.SequenceEndEvent:
+            self._values_left = self._max_values
+            item = self._read_value(event, 2, None)
+            if isinstance(item, dict) and "kind" in item:
+                yield item
+            else:
+                others.append(item)
+        self._values_left = left_for_list
+        return others
+
+    @contextmanager
+    def _reading_root(self) -> Iterator[yaml.Event]:
+        """Yield the first event of the only document, and turn the parser's errors into DocumentError."""
+        text, first_line = self._text, self._first_line
+        try:
+            self._next_event()  # the start of the stream
+            if type(self._next_event()) is not yaml.DocumentStartEvent:
+                raise DocumentError(first_line, "expected one document, found none")
+            yield self._next_event()
+            self._next_event()  # the end of the document
+            if type(self._next_event()) is not yaml.StreamEndEvent:
+                raise DocumentError(first_line, "expected one document, found several")
+        except yaml.MarkedYAMLError as error:
+            mark = error.problem_mark
+            if self._check is not None and mark is not None:
+                self._check.check_syntax_error_cause(mark.line)
+            line = first_line if mark is None else first_line + min(mark.line, _count_line_breaks(text.rstrip()))
+            cause = _guess_syntax_error_cause(text, mark) or error.problem or "syntax error"
+            raise DocumentError(line, f"invalid YAML: {cause}") from error
+        except yaml.YAMLError as error:
+            raise DocumentError(first_line, f"invalid YAML: {str(error).splitlines()[0]}") from error
+        except InvisibleCharacterError:
+            raise
+        except DocumentError as error:
+            if "{{" in "".join(text.splitlines()[error.line - first_line : error.line - first_line + 1]):
+                raise DocumentError(error.line, "found template syntax {{ }}; render the template first") from error
+            raise
+
+    def _read_value(self, event: Any, depth: int, lines: Lines | None) -> Value:
+        """Read the value that begins with this event."""
+        kind = type(event)
+        if kind is yaml.AliasEvent:
+            return self._expand_alias(event, depth, lines)
+        self._values_left -= 1
+        if self._values_left < 0 or depth >= MAX_DEPTH:
+            raise self._make_limit_error(event)
+        if (tag := event.tag) is not None:
+            self._check_tag(event)
+        value: Value
+        if kind is yaml.ScalarEvent:
+            if self._check is not None:
+                self._check.check_event(event, is_key=False)
+            is_plain = event.implicit[0] if tag is None else tag not in _TEXT_TAGS
+            value = resolve(event.value) if is_plain else event.value
+            if lines is not None:
+                lines.is_blank = value is None and not event.value
+        elif kind is yaml.MappingStartEvent:
+            value = {}
+            self._read_members(value, set(), depth + 1, lines)
+        else:
+            value = self._read_list(depth + 1, lines)
+        if event.anchor is not None:
+            self._anchors[event.anchor] = value, lines
+        return value
+
+    def _read_list(self, depth: int, lines: Lines | None) -> list[Value]:
+        items: list[Value] = []
+        item_lines = None
+        while type(event := self._next_event()) is not yaml.SequenceEndEvent:
+            if lines is not None:
+                item_lines = lines.members[str(len(items))] = self._start_lines(event)
+            items.append(self._read_value(event, depth, item_lines))
+        return items
+
+    def _read_members(
+        self,
+        members: dict[str, Value],
+        merged_keys: set[str],
+        depth: int,
+        lines: Lines | None,
+        stops_at_items: bool = False,
+    ) -> bool:
+        """Add the rest of a mapping to `members`, and return whether it has stopped before a list named `items` instead.
+
+        merged_keys: those in `members` that only a `<<` has set.
+        """
+        next_event, value_lines = self._next_event, None
+        while type(key_event := next_event()) is yaml.ScalarEvent:
+            key = key_event.value
+            if self._check is not None:
+                self._check.check_event(key_event, is_key=True)
+            is_merge = key == "<<" and (key_event.implicit[0] or key_event.tag == _TAG + "merge")  # yq writes that tag
+            if key in members and not (is_merge or self._allow_duplicate_keys):
+                if key not in merged_keys:
+                    first = None if lines is None else lines.members.get(key)
+                    where = "" if first is None else f", first defined in line {first.line}"
+                    raise DuplicateKeyError(self._find_line(key_event), f"duplicate key {key[:80]!r}{where}")
+                merged_keys.remove(key)
+            if stops_at_items and key == "items" and self._parser.check_event(yaml.SequenceStartEvent):
+                return True
+            event = next_event()
+            if lines is not None:
+                value_lines = self._start_lines(event, key_event)
+            value = self._read_value(event, depth, value_lines)
+            if is_merge:
+                _merge_mappings(members, merged_keys, lines, value, self._find_line(event))
+            else:
+                members[key] = value
+                if lines is not None and value_lines is not None:
+                    lines.members[key] = value_lines
+        if type(key_event) is not yaml.MappingEndEvent:
+            raise DocumentError(self._find_line(key_event), "a key must be a string")
+        return False
+
+    def _expand_alias(self, event: yaml.AliasEvent, depth: int, lines: Lines | None) -> Value:
+        """Return the value of an alias. It is not copied, but it counts like a copy, because its readers visit each one."""
+        if event.anchor not in self._anchors:
+            raise DocumentError(self._find_line(event), f"alias *{event.anchor} is undefined or recursive")
+        value, anchor_lines = self._anchors[event.anchor]
+        for level_depth, level in enumerate(_iter_levels(value), depth):
+            self._values_left -= len(level)
+            if self._values_left < 0 or level_depth >= MAX_DEPTH:
+                raise self._make_limit_error(event)
+            self._expansion_left -= sum(map(_count_characters, level))
+            if self._expansion_left < 0:
+                why = "aliases expand the document to many times its size; write out the repeated values"
+                raise DocumentError(self._find_line(event), why)
+        if lines is not None and anchor_lines is not None:
+            lines.line, lines.key_line = anchor_lines.line, anchor_lines.key_line
+            lines.members, lines.is_blank = anchor_lines.members, anchor_lines.is_blank
+        return value
+
+    def _make_limit_error(self, event: yaml.Event) -> DocumentError:
+        if self._values_left < 0:
+            return DocumentError(self._find_line(event), f"the document expands to more than {self._max_values} values")
+        return DocumentError(self._find_line(event), f"nested more than {MAX_DEPTH} levels deep")
+
+    def _check_tag(self, event: yaml.ScalarEvent | yaml.CollectionStartEvent) -> None:
+        if event.tag is not None and event.tag not in _ALLOWED_TAGS:
+            raise DocumentError(self._find_line(event), f"the tag {event.tag[:80]!r} is not allowed")
+
+    def _start_lines(self, event: yaml.Event, key_event: yaml.Event | None = None) -> Lines:
+        lines = Lines(self._find_line(event))
+        if key_event is not None and isinstance(event, yaml.CollectionStartEvent):
+            lines.key_line = self._find_line(key_event)
+        return lines
+
+    def _find_line(self, event: yaml.Event) -> int:
+        return self._first_line if event.start_mark is None else self._first_line + event.start_mark.line
 
 
-def _set_current_mapping_key(
-    parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, allow_duplicate_keys: bool
+def _merge_mappings(
+    members: dict[str, Value], merged_keys: set[str], lines: Lines | None, value: Value, line: int
 ) -> None:
-    key = event.value
-    parent.key, parent.key_line = key, line
-    parent.key_merges = key == "<<" and (event.implicit[0] or event.tag == _TAG + "merge")  # yq writes that tag
-    if key in parent.merged_keys:
-        parent.merged_keys.remove(key)
-    elif not allow_duplicate_keys and not parent.key_merges and key in parent.mapping:
-        first = parent.lines.members.get(key)
-        where = f", first defined in line {first.line}" if first is not None else ""
-        raise DuplicateKeyError(line, f"duplicate key {key[:80]!r}{where}")
-
-
-def _merge_mappings(parent: _UnfinishedCollection, value: Value, line: int) -> None:
     """Apply a merge key as go-yaml does: it replaces the keys before it, and the first mapping of a list wins."""
     for source in reversed(value if isinstance(value, list) else [value]):
         if not isinstance(source, Mapping):
             raise DocumentError(line, "the merge key << can merge only mappings")
-        parent.merged_keys |= source.keys() - parent.mapping.keys()
-        for key in source.keys() & parent.lines.members.keys():
-            parent.lines.members[key] = Lines(line)
-        parent.mapping.update(source)
+        merged_keys.update(key for key in source if key not in members)
+        if lines is not None:
+            lines.members.update({key: Lines(line) for key in source if key in lines.members})
+        members.update(source)
 
 
-def _check_yaml_tag(event: yaml.ScalarEvent | yaml.CollectionStartEvent, line: int) -> None:
-    if event.tag is not None and event.tag not in _ALLOWED_TAGS:
-        raise DocumentError(line, f"the tag {event.tag[:80]!r} is not allowed")
-
-
-def _resolve_scalar_event(event: yaml.ScalarEvent, line: int) -> Value:
-    if event.tag is None:
-        return resolve(event.value) if event.implicit[0] else event.value
-    _check_yaml_tag(event, line)
-    return event.value if event.tag in _TEXT_TAGS else resolve(event.value)
+def _count_characters(value: Value) -> int:
+    """Return about how much a value adds to a document, without its nested values."""
+    if isinstance(value, str):
+        return _VALUE_CHARACTERS + len(value)
+    return _VALUE_CHARACTERS + (sum(map(len, value)) if isinstance(value, dict) else 0)
 
 
 def read_json(text: str, first_line: int = 1, max_values: int = MAX_NODES) -> Document:
@@ -589,18 +623,20 @@ def _dict_without_duplicate_keys(pairs: list[tuple[str, Value]]) -> dict[str, Va
 
 
 def _check_size_and_depth(value: Value, line: int, max_values: int) -> None:
-    level, seen = [value], 0
-    for _ in range(MAX_DEPTH):
+    seen = 0
+    for depth, level in enumerate(_iter_levels(value)):
+        if depth >= MAX_DEPTH:
+            raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
         seen += len(level)
         if seen > max_values:
             raise DocumentError(line, f"the document has more than {max_values} values")
-        level = [*_get_child_values(each) for each in level]
-        if not level:
-            return
-    raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
 
 
-def _get_child_values(value: Value) -> Iterable[Value]:
-    if isinstance(value, Mapping):
-        return value.values()
-    return value if isinstance(value, list) else ()
+def _iter_levels(value: Value) -> Iterator[list[Value]]:
+    """Yield a list with the value, then one with its children, and so on."""
+    level = [value]
+    while level:
+        yield level
+        level = [
+            *(each.values() if isinstance(each, dict) else each) for each in level if isinstance(each, (dict, list))
+        ]

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Any, BinaryIO
 
 import click
@@ -103,5 +104,38 @@ def serialize_json_or_yaml(output_format: str, value: object) -> str:
     """Serialize a value as JSON or YAML."""
     if output_format == "json":
         return json.dumps(value, indent=2)
+    events = _list_yaml_events(json.loads(json.dumps(value)))
+    try:
+        return str(yaml.emit(events, Dumper=yaml.CSafeDumper)).rstrip()
+    except UnicodeEncodeError:  # libyaml cannot write a lone surrogate, as in a file name that is not UTF-8
+        return str(yaml.emit(events, Dumper=yaml.SafeDumper)).rstrip()
 
-    return str(yaml.safe_dump(json.loads(json.dumps(value)), sort_keys=False)).rstrip()
+
+def _list_yaml_events(document: object) -> list[yaml.Event]:
+    """Return the events of `yaml.safe_dump` for a JSON value, in a fraction of its time: equal scalars share one event."""
+    representer, resolver = yaml.representer.SafeRepresenter(), yaml.resolver.Resolver()
+    events: list[yaml.Event] = [yaml.StreamStartEvent(), yaml.DocumentStartEvent()]
+
+    @lru_cache(maxsize=None, typed=True)
+    def make_scalar_event(scalar: object) -> yaml.Event:
+        node = representer.represent_data(scalar)
+        may_be_plain = resolver.resolve(yaml.ScalarNode, node.value, (True, False)) == node.tag
+        return yaml.ScalarEvent(None, node.tag, (may_be_plain, isinstance(scalar, str)), node.value)
+
+    def add(value: object) -> None:
+        if isinstance(value, dict):
+            events.append(yaml.MappingStartEvent(None, None, True))
+            for key, member in value.items():
+                events.append(make_scalar_event(key))
+                add(member)
+            events.append(yaml.MappingEndEvent())
+        elif isinstance(value, list):
+            events.append(yaml.SequenceStartEvent(None, None, True))
+            for item in value:
+                add(item)
+            events.append(yaml.SequenceEndEvent())
+        else:
+            events.append(make_scalar_event(value))
+
+    add(document)
+    return [*events, yaml.DocumentEndEvent(), yaml.StreamEndEvent()]

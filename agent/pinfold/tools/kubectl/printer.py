@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-lazy import yaml
-
 from pinfold.errors import BadInputError
 from pinfold.model.text.safe_text import visible
 from pinfold.support.display.table import Cell, table_lines
@@ -66,7 +64,7 @@ class Printer:
         elif self.output == "json":
             print_document(json.dumps(value, indent=4))
         elif self.output == "yaml":
-            print_document(yaml.dump(value, Dumper=yaml.CSafeDumper, sort_keys=False))
+            print_result("yaml", value, ())
         else:
             print_document(_render_with_kubectl(value, self.output), end_line=False)
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.commands.calls import call_grpc, is_ready
-from benchmarks.commands.node_inputs import Object, make_config, write_manifests
+from benchmarks.commands.node_inputs import Object, make_config, make_pod, write_manifests
 from benchmarks.commands.sides import Side
 from benchmarks.harness.problems import WrongResultError
 from pinfold.proto.node_v1_pb2 import StatusResponse
@@ -45,6 +45,12 @@ class Agent:
     def repeat_resizes(self) -> None:
         """Withdraw the resizes and request them again, so that the agent has explained none of them."""
         self._change_pods(self._pods, 0)
+        self._change_pods(self._resized, self._waiting)
+
+    def add_shared_pod(self) -> None:
+        """Add a small pod, which changes nothing for the resizes."""
+        pod = make_pod(f"added-{len(self._pods)}", [5], 32, guaranteed=False)
+        self._pods, self._resized = [*self._pods, pod], [*self._resized, pod]
         self._change_pods(self._resized, self._waiting)
 
     def close(self) -> None:

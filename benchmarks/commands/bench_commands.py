@@ -24,6 +24,7 @@ from benchmarks.harness.row import Row
 _SUBJECTS = (
     startup.measure,
     node.measure,
+    node.measure_status_after_change,
     kubernetes_node.measure,
     node.measure_rejected_pod,
     queues.measure,

@@ -28,9 +28,11 @@ _HALVED = (
     "`doctor`",
 )  # on the sample machine
 _FIRST_STATUS = "the agent's CPU time for the first `status`"
+_STATUS_AFTER_CHANGE = "the agent's CPU time for `status` after an unrelated pod"
 _MAJOR = (
     _FIRST_STATUS,
     *("`status`", "`explain`", "`occupancy`", "`gather`", "`replay --check`"),
+    *("`status -o yaml`", "`occupancy -o yaml`"),
     *("PodResources `List`", "node service `Explain`", "the agent's `/metrics`"),
 )
 
@@ -55,7 +57,36 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
             share = 0.25 if size != "small" and name == _FIRST_STATUS else share
             sample = partial(_sample, agents, sampler)
             works.append(Work(name, f"{shape.pods:,} pods", sample, share, is_minor=name not in _MAJOR))
-        yield from plan.measure(sides, works)
+        medians = dict[str, float]()
+        for result in plan.measure(sides, works):
+            name, row = result.work.name, result.row
+            medians[name] = row.measured.p50
+            if "-o yaml" in name and (as_json := medians.get(name.replace("-o yaml", "-o json"))):
+                row = replace(row, target=Target("twice `-o json`", "p50", 2 * as_json))
+            yield Result(result.work, row)
+
+
+def measure_status_after_change(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
+    """Measure the search for the remedies of the waiting resizes, for simple pods and for pods with init containers."""
+    if size != "medium" or not plan.selects(_STATUS_AFTER_CHANGE):
+        return
+    shape = SHAPES[size]
+    for variant in ("simple", "init containers"):
+        chance = plan.make_random("status after a change")
+        pods = make_pods(shape, chance)
+        for pod in pods if variant == "init containers" else ():
+            pod["spec"]["initContainers"] = [make_pod("", [10], 16)["spec"]["containers"][0] | {"name": "init"}]
+        grow_pods(resized := copy.deepcopy(pods), shape, chance)
+        with ExitStack() as stack:
+            machine = write_machine(stack.enter_context(disks())["tmpfs"] / "machine", shape)
+            agents = {
+                side.version: stack.enter_context(
+                    closing(Agent(side, variant.split()[0], machine, pods, resized, shape.waiting))
+                )
+                for side in sides
+            }
+            sample = partial(_sample, agents, _measure_status_after_change)
+            yield from plan.measure(sides, [Work(_STATUS_AFTER_CHANGE, f"{shape.pods} pods, {variant}", sample, 0.25)])
 
 
 def measure_rejected_pod(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
@@ -94,6 +125,8 @@ def _list_samplers(plan: Plan, wanted: str) -> dict[str, _Sampler]:
     return {
         _FIRST_STATUS: _measure_first_status,
         "`status`": command(f"status {_CONTROL}", shows="pinned-0000"),
+        "`status -o json`": command(f"status {_CONTROL} -o json", shows="pinned-0000"),
+        "`status -o yaml`": command(f"status {_CONTROL} -o yaml", shows="pinned-0000"),
         "`explain`": command(f"explain {_CONTROL} {{}}/wanted.json", 1, "wanted"),
         "`explain`, offline": command(f"explain {_CONFIG} {{}}/wanted.json", shows="wanted"),
         "`explain --sample`": command("explain --sample {}/small.json", shows="small"),
@@ -107,6 +140,8 @@ def _list_samplers(plan: Plan, wanted: str) -> dict[str, _Sampler]:
         "`topology`": lambda agent: plan.time_command(agent.side, "pinfold", "topology", "--sysroot", agent.machine),
         "`podresources check`": command("podresources check --socket={}/pods.sock", shows="pinned-0000"),
         "`occupancy`": command("occupancy --socket={}/node.sock", shows="pinned-0000"),
+        "`occupancy -o json`": command("occupancy --socket={}/node.sock -o json", shows="pinned-0000"),
+        "`occupancy -o yaml`": command("occupancy --socket={}/node.sock -o yaml", shows="pinned-0000"),
         "`gather`": partial(_gather, plan),
         "`replay --check`": partial(_replay, plan),
         "PodResources `List`": lambda agent: time_grpc(agent.directory / "pods.sock", "/v1.PodResourcesLister/List"),
@@ -129,12 +164,22 @@ def _command(plan: Plan, arguments: str, status: int = 0, shows: str = "") -> _S
     return sample
 
 
-def _measure_first_status(agent: Agent) -> Sample:
+def _measure_status(agent: Agent) -> Sample:
     began = precise_cpu_ms(agent.pid)
     agent.side.run("pinfold", "status", _CONTROL.format(agent.directory), shows="pinned-0000")
-    used = precise_cpu_ms(agent.pid) - began
+    return Sample(precise_cpu_ms(agent.pid) - began)
+
+
+def _measure_first_status(agent: Agent) -> Sample:
+    sample = _measure_status(agent)
     agent.repeat_resizes()
-    return Sample(used)
+    return sample
+
+
+def _measure_status_after_change(agent: Agent) -> Sample:
+    _measure_status(agent)
+    agent.add_shared_pod()
+    return _measure_status(agent)
 
 
 def _gather(plan: Plan, agent: Agent) -> Sample:

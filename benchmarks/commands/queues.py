@@ -6,6 +6,8 @@ from contextlib import ExitStack
 from functools import cache, partial
 from pathlib import Path
 
+import yaml
+
 from benchmarks.commands.calls import is_ready, time_grpc, time_http
 from benchmarks.commands.queue_inputs import EASY_JOB, HARD_JOB, QUEUE, RUNNING_POD, make_cluster
 from benchmarks.commands.sides import Side
@@ -15,6 +17,7 @@ from tests.harness.ports import reserve_port
 
 NODES = {"small": 6, "medium": 100, "large": 1000}
 _SERVICE = "/pinfold.queues.v1.Queues"
+_YAML_STATUS = "`queues status` of a YAML export"
 type _Sampler = Callable[[Side], Sample]
 
 
@@ -22,11 +25,14 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
     path, label = sides[0].home / f"cluster-{size}.json", f"{NODES[size]:,} nodes"
     objects = make_cluster(NODES[size], plan.make_random(f"queues {size}"))
     path.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+    export = path.with_suffix(".yaml")
+    if plan.selects(_YAML_STATUS):  # read back, because shared objects would become aliases
+        export.write_text(yaml.dump(json.loads(path.read_text()), Dumper=yaml.CSafeDumper))
 
-    def command(name: str, *options: str, shows: str, compare: bool = False) -> _Sampler:
+    def command(name: str, *options: str, shows: str, compare: bool = False, file: Path = path) -> _Sampler:
         """Return the sampler of a subcommand. Status 1 means that a job stays pending."""
         return lambda side: plan.time_command(
-            side, "pinfold", "queues", name, path, *options, statuses=(0, 1), shows=shows, compare=compare
+            side, "pinfold", "queues", name, file, *options, statuses=(0, 1), shows=shows, compare=compare
         )
 
     resize = command("check-resize", "--pod", RUNNING_POD, "--set", "main.cpu=3", shows="admitted: ")
@@ -34,6 +40,7 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
     easy = command("reclaim", "--job", EASY_JOB, "-o", "json", shows='"action": "reclaimed"', compare=True)
     works = [
         Work("`queues status`", label, command("status", shows=QUEUE)),
+        Work(_YAML_STATUS, label, command("status", shows=QUEUE, file=export), share=0.5 if size == "large" else None),
         Work("`queues check-resize`", label, resize, is_minor=True),
         Work("`queues reclaim` of two GPUs", label, easy, is_minor=True),
         Work("`queues reclaim` of a node", label, hard, share=None if size == "small" else 0.25),

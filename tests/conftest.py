@@ -22,7 +22,7 @@ from pinfold.support.servers.loop import ServingLoop
 from tests import rotation
 from tests.harness import delays, forked
 from tests.harness.collection import StaggeredCollection
-from tests.harness.examples import draw_independently, is_property, skip_preparations
+from tests.harness.examples import draw_independently, is_property, register_generator, skip_preparations
 from tests.harness.reports import BatchedReader, BriefReports, shows_only_outcomes
 from tests.harness.sampling import is_light, sample_cases
 from tests.harness.scratch import find_parent, is_scratch, scratch_directory
@@ -196,6 +196,7 @@ def pytest_xdist_auto_num_workers() -> int:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from scanning the thousands of collected tests, which takes a tenth of a run."""
+    register_generator()
     gc.disable()
     try:
         return (yield)

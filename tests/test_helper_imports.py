@@ -7,7 +7,7 @@ import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 # Parsing every module would take seconds. This also finds the imports of scripts that are kept in strings.
-IMPORT = re.compile(r"^ *(?:from|import) tests\b[^(#\n]*(?:\([^)]*\))?", re.MULTILINE)
+IMPORT = re.compile(r"^ *(?:lazy )?(?:from|import) tests\b[^(#\n]*(?:\([^)]*\))?", re.MULTILINE)
 
 
 def imported_test_modules(source):
@@ -20,6 +20,7 @@ def imported_test_modules(source):
         "from tests.parts.queues.simulator.test_cycle import job",
         "from tests.parts.queues import build, test_cycle",
         "from tests.parts.queues import (\n    build,\n    test_cycle,\n)",
+        "lazy from tests.parts.queues import test_cycle",
         "    import tests.parts.queues.simulator.test_cycle",
     ],
 )

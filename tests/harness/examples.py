@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.internal import charmap
 from hypothesis.internal.conjecture import providers
 from hypothesis.internal.conjecture.engine import ConjectureRunner
+from hypothesis.internal.entropy import deterministic_PRNG
 from hypothesis.internal.intervalsets import IntervalSet
 
 Property = Callable[[Any], None]
@@ -19,6 +20,12 @@ ENCODABLE = {"ascii": ((0, 0x7F),), "utf-8": ((0, 0xD7FF), (0xE000, 0x10FFFF))} 
 def is_property(item: pytest.Item) -> bool:
     """Return whether a test draws its examples with Hypothesis. One that only calls such a function needs the mark."""
     return bool(item.get_closest_marker("hypothesis")) or is_hypothesis_test(getattr(item, "obj", None))
+
+
+def register_generator() -> None:
+    """Let Hypothesis create its random generator. After `gc.freeze`, it would find no reference to it, and warn."""
+    with deterministic_PRNG():
+        pass
 
 
 def skip_preparations(patch: pytest.MonkeyPatch) -> None:

@@ -238,12 +238,19 @@ def test_drop_in_overrides_generated_settings_whatever_its_name(directory: Path)
     assert load(config).config.http.port == 9
 
 
-def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def raise_permission_error(path: Path) -> bool:
         raise PermissionError(13, "Permission denied", path)
 
-    monkeypatch.setattr(Path, "exists", raise_permission_error)  # simulated, because root can enter every directory
-    assert (find_control_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
+    directory.mkdir()
+    (directory / "control.sock").touch()
+    with register_agent_directory(directory):  # a trial agent, which is chosen only if there is no installed one
+        assert find_agent_directory() == directory
+        # simulated, because root can enter every directory
+        monkeypatch.setattr("pinfold.commands.common.agent_discovery.exists", raise_permission_error)
+        assert (find_control_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
 
 
 def test_status_page_uses_another_port_only_if_the_default_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:

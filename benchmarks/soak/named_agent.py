@@ -1,35 +1,19 @@
 """Runs the agent with instrumentation for the soak test.
 
-It sets the kernel names of its threads, which Python does only since 3.14, and reports its number of allocated Python
-memory blocks on a signal. Unlike resident memory, that number is exact and reveals a leak of a few hundred bytes per pod.
+It reports its number of allocated Python memory blocks on a signal. Unlike resident memory, that number is exact and reveals
+a leak of a few hundred bytes per pod.
 """
 
-import contextlib
 import os
 import signal
 import sys
-import threading
 from pathlib import Path
-from typing import Any
 
 from benchmarks.soak.troubles import TROUBLES, install_fault_injection
 from pinfold.commands.cli import main
 
 BLOCKS_FILE = "PINFOLD_SOAK_BLOCKS_FILE"  # environment variable: the file to which the block count is written
-_COMM_LENGTH = 15  # TASK_COMM_LEN minus the terminating NUL
 _WIDTH = 20  # fixed width, so that each count overwrites the previous one
-
-
-def name_threads() -> None:
-    """Make every thread that starts from now on show its name in /proc."""
-    bootstrap: Any = vars(threading.Thread)["_set_native_id"]
-
-    def named(thread: threading.Thread) -> None:
-        bootstrap(thread)
-        with contextlib.suppress(OSError):
-            Path(f"/proc/self/task/{thread.native_id}/comm").write_text(thread.name[-_COMM_LENGTH:])
-
-    vars(threading)["Thread"]._set_native_id = named
 
 
 def report_blocks_on_signal(path: Path) -> None:
@@ -53,7 +37,6 @@ def poll_blocks(pid: int, path: Path) -> int | None:
 
 
 if __name__ == "__main__":
-    name_threads()
     report_blocks_on_signal(Path(os.environ[BLOCKS_FILE]))
     if TROUBLES in os.environ:
         install_fault_injection(Path(os.environ[TROUBLES]))

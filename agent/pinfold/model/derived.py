@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, count, filterfalse, repeat
 from operator import is_not
 
-_ABSENT = object()
+_ABSENT = sentinel("_ABSENT")
 
 
 def without_key[K, V](entries: Mapping[K, V], key: K) -> Mapping[K, V]:

@@ -17,7 +17,7 @@ class PodDevices:
     """The devices of one pod. `containers` is empty for a pod without NUMA-local devices on a node that has some."""
 
     containers: Mapping[str, DeviceNodes] = frozendict()  # name -> its devices
-    allocatable: DeviceNodes = field(default_factory=dict)  # all devices on the node, allocated or not
+    allocatable: DeviceNodes = frozendict()  # all devices on the node, allocated or not
     # The remaining fields only break ties.
     unpinned: Mapping[int, int] = frozendict()  # the node's total of `UnpinnedCPUs`
     claimed_nodes: NodeMask = 0  # those of the pod's claimed devices, if `containers` omits them
@@ -36,7 +36,7 @@ class NodeDevices:
     asked: frozenset[str] | None = None  # UIDs of the pods that existed when the kubelet responded; None for all
     error: str = ""  # why the devices cannot be read now
     # UID -> the Unix time at which its wait for devices began, if that is later than its admission
-    wait_began: Mapping[str, float] = field(default_factory=dict, compare=False)
+    wait_began: Mapping[str, float] = field(default=frozendict(), compare=False)
     tokens: Mapping[str, frozenset[str]] = frozendict()  # their IDs by UID; "" for unknown pods
     # with tokens: the UIDs of the pods that are being deleted, or whose app containers have exited permanently
     finishing: frozenset[str] = frozenset()
@@ -44,10 +44,8 @@ class NodeDevices:
     kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown
     kubelet_scope: str = ""
     claims: Mapping[str, PodClaims] = frozendict()  # by UID; only pods with resource claims (DRA)
-    claimable: DeviceNodes = field(default_factory=dict)  # the NUMA-local devices of the ResourceSlices, by driver
-    unpinned: UnpinnedCPUs = field(
-        default_factory=dict
-    )  # only for a state rebuilt from a report, which lacks those pods
+    claimable: DeviceNodes = frozendict()  # the NUMA-local devices of the ResourceSlices, by driver
+    unpinned: UnpinnedCPUs = frozendict()  # only for a state rebuilt from a report, which lacks those pods
 
     def of(self, uid: str) -> PodDevices | None:
         """Return a pod's devices, or None if it has none or they are not known yet."""

@@ -76,8 +76,8 @@ class ResourceRequirements:
     No defaults are applied here. `pinfold.pods.formats.manifests` sets missing requests to the limits.
     """
 
-    requests: ResourceList = field(default_factory=dict)
-    limits: ResourceList = field(default_factory=dict)
+    requests: ResourceList = frozendict()
+    limits: ResourceList = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class PodStatusResources:
     limits: None if the status does not report limits; empty if the pod has no limits.
     """
 
-    requests: ResourceList = field(default_factory=dict)
+    requests: ResourceList = frozendict()
     limits: ResourceList | None = None
 
 
@@ -195,7 +195,7 @@ class Pod:
     containers: tuple[Container, ...] = ()  # init and restartable init containers first, each group in spec order
     # Pod-level resources (`.spec.resources`, KEP-2837). None if the field is absent, which differs from an empty one.
     resources: ResourceRequirements | None = None
-    overhead: ResourceList = field(default_factory=dict)  # `.spec.overhead`
+    overhead: ResourceList = frozendict()  # `.spec.overhead`
     priority: int | None = None
     labels: Mapping[str, str] = frozendict()
     annotations: Mapping[str, str] = frozendict()

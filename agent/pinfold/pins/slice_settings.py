@@ -66,7 +66,8 @@ def list_running_units(bus: SystemdBus, unit: str) -> list[str]:
     if bus.get_unit_property(unit, "Unit", "ActiveState") not in ("active", "activating", "reloading"):
         return []
     members = bus.get_unit_property(unit, "Unit", "RequiredBy") if unit.endswith(".slice") else []
-    return [unit, *(*list_running_units(bus, member) for member in sorted(members))]
+    below = [*list_running_units(bus, member) for member in sorted(members)]
+    return [unit, *below]
 
 
 def _read_left_slice(bus: SystemdBus, name: str) -> Unit:

@@ -149,7 +149,7 @@ class PodResourcesServer:
         The OK count of every method is always present, even if it is zero.
         """
         copies = [dict(serving.calls) for serving in self._servers]  # each copy is atomic; calls continue meanwhile
-        return {kind: count for copy in copies for kind, count in copy.items()}
+        return {**copy for copy in copies}
 
 
 class _EndpointServer:

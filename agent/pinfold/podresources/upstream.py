@@ -261,9 +261,9 @@ class UpstreamPoller:
         found = replace(
             self._inventory.devices,
             uids=uids,
-            pods={key: held for each in pods for key, held in each.devices.pods.items()},
-            nodes={key: held for each in pods for key, held in each.devices.nodes.items()},
-            tokens={key: held for each in pods for key, held in each.devices.tokens.items()},
+            pods={**each.devices.pods for each in pods},
+            nodes={**each.devices.nodes for each in pods},
+            tokens={**each.devices.tokens for each in pods},
         )
         # without assigned devices, it does not matter which pods the node had at the time of the request
         compared = found if found.pods else replace(found, uids=self._devices.uids)

@@ -35,7 +35,7 @@ class PassedDevices:
     uids: frozenset[str] = frozenset()
     # NUMA nodes, keyed like `pods`
     nodes: Mapping[tuple[str, str], Mapping[str, DeviceNodes]] = frozendict()
-    allocatable_nodes: DeviceNodes = field(default_factory=dict)  # the NUMA nodes of all devices on the node
+    allocatable_nodes: DeviceNodes = frozendict()  # the NUMA nodes of all devices on the node
     # the IDs of the CPU tokens, keyed like `pods`; `nodes` and `allocatable_nodes` omit them
     tokens: Mapping[tuple[str, str], frozenset[str]] = frozendict()
 

@@ -242,7 +242,7 @@ BOUNDS = GRPCServerLimits(
     connections=NODE_SERVICE, streams=MAX_WATCHERS + 16, request_bytes=MAX_BYTES + 4096, calls=2 * MAX_WATCHERS
 )
 
-Context = grpc.aio.ServicerContext[bytes, bytes]
+type Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 class NodeService:

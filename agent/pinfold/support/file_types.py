@@ -1,14 +1,14 @@
 """Checks of a path that raise OSError if the answer is unknown, such as below an inaccessible directory.
 
-Since Python 3.14, `Path.exists` and its relatives return False for every error, as `os.path` does. Use these functions
-where it does harm to treat such a path as missing.
+`Path.exists` and its relatives return False for every error. Use these functions where it does harm to treat such a path
+as missing.
 """
 
 import errno
 import stat
 from pathlib import Path
 
-_MISSING_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.EBADF, errno.ELOOP)  # as in pathlib before Python 3.14
+_MISSING_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.EBADF, errno.ELOOP)
 
 
 def exists(path: Path) -> bool:

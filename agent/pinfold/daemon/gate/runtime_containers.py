@@ -1,7 +1,7 @@
 """What the runtime has reported through NRI, as one value that any thread may read."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Self
 
 from pinfold.daemon.gate.starts import StartOutcome
@@ -39,7 +39,7 @@ class RuntimeContainers:
     """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
     held: frozenset[str] = frozenset()
     """UIDs of those for which the latest such call was rejected."""
-    added_cpus: AddedCPUs = field(default_factory=dict)
+    added_cpus: AddedCPUs = frozendict()
     """See `pinfold.enforcement.rules.added_cpus`."""
 
     def after_listing(self, containers: Sequence[NRIContainer], state: State) -> Self:

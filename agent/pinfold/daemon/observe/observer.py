@@ -198,7 +198,8 @@ class PodSources:
         ignored_keys: dict[str, Sequence[LintFinding]] = {}
         for view in reversed(views):
             ignored_keys.update(view.ignored_keys)
-        return (*(*view.problems for view in views), *describe_ignored_keys(ignored_keys))
+        problems = [*view.problems for view in views]
+        return (*problems, *describe_ignored_keys(ignored_keys))
 
     def health(self) -> Mapping[str, SourceHealth]:
         """Return the health of each source by name."""

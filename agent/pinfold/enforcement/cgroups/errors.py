@@ -5,7 +5,7 @@ The meaning of an errno depends on the operation and the cgroup version. The tab
 """
 
 import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from pathlib import Path
 
@@ -139,121 +139,135 @@ type _Meaning = tuple[type[CgroupError], str, str | None]
 
 # (cgroup version or 0 for both, action or None for any, errno) -> (error class, message, hint or None for the class's
 # hint)
-_MEANINGS: dict[tuple[int, CgroupAction | None, int], _Meaning] = {
-    (0, None, errno.ENOENT): (CgroupGoneError, "the cgroup no longer exists", None),
-    (0, None, errno.ENODEV): (CgroupGoneError, "the cgroup no longer exists", None),
-    (0, None, errno.EPERM): (CgroupPermissionError, "not permitted", None),
-    (0, None, errno.EACCES): (CgroupPermissionError, "not permitted", None),
-    (0, None, errno.EROFS): (CgroupPermissionError, "the cgroup file system is mounted read-only", None),
-    (0, None, errno.ETIMEDOUT): (CgroupTimeoutError, "timed out waiting for the kernel", None),
-    (1, CgroupAction.CPUS, errno.EACCES): (
-        OutsideParentError,
-        "not a subset of the parent cgroup's cpuset",
-        None,
-    ),
-    (1, CgroupAction.MEMS, errno.EACCES): (
-        OutsideParentError,
-        "not a subset of the parent cgroup's cpuset",
-        None,
-    ),
-    (0, CgroupAction.CPUS, errno.EBUSY): (
-        CgroupBusyError,
-        "a child cgroup has a larger cpuset",
-        "shrink the child cgroups first",
-    ),
-    (0, CgroupAction.MEMS, errno.EBUSY): (
-        CgroupBusyError,
-        "a child cgroup has a larger cpuset",
-        "shrink the child cgroups first",
-    ),
-    (1, CgroupAction.MEMORY, errno.EBUSY): (
-        CgroupBusyError,
-        "memory usage exceeds the new limit and cannot be reclaimed",
-        "raise the container's memory limit, or wait until its memory usage drops",
-    ),
-    (0, CgroupAction.REMOVE, errno.EBUSY): (
-        CgroupBusyError,
-        "the cgroup still contains tasks or child cgroups",
-        "stop the cgroup's processes first",
-    ),
-    (2, CgroupAction.ATTACH, errno.EBUSY): (
-        CgroupBusyError,
-        "a cgroup with controllers enabled for its children cannot contain processes",
-        "move the process into a leaf cgroup instead",
-    ),
-    (2, CgroupAction.CONTROL, errno.EBUSY): (
-        CgroupBusyError,
-        "the cgroup contains processes, which cgroup v2 allows only in leaf cgroups",
-        "set enforcement.parent to a cgroup without processes (under systemd, a delegated slice)",
-    ),
-    (2, CgroupAction.ATTACH, errno.EOPNOTSUPP): (
-        CgroupBusyError,
-        "the cgroup or one of its ancestors is threaded",
-        "use a cgroup whose cgroup.type is domain",
-    ),
-    (0, CgroupAction.ATTACH, errno.ENOSPC): (EmptyCpusetError, "the cgroup has no CPUs or no memory nodes yet", None),
-    (0, CgroupAction.CPUS, errno.ENOSPC): (EmptyCpusetError, "a cgroup with tasks must have at least one CPU", None),
-    (0, CgroupAction.MEMS, errno.ENOSPC): (
-        EmptyCpusetError,
-        "a cgroup with tasks must have at least one memory node",
-        None,
-    ),
-    (0, CgroupAction.CREATE, errno.ENOSPC): (
-        CgroupLimitError,
-        "the limit on the number or depth of cgroups has been reached",
-        None,
-    ),
-    (0, CgroupAction.CREATE, errno.EAGAIN): (
-        CgroupLimitError,
-        "the limit on the number or depth of cgroups has been reached",
-        None,
-    ),
-    (0, CgroupAction.CPUS, errno.ERANGE): (
-        OutOfRangeError,
-        "a CPU does not exist on this machine",
-        (
-            "check that the CPUs are listed in /sys/devices/system/cpu/possible; "
-            "run `pinfold checkpoint verify` to check whether the saved state is from another machine"
+_MEANINGS: Mapping[tuple[int, CgroupAction | None, int], _Meaning] = frozendict(
+    {
+        (0, None, errno.ENOENT): (CgroupGoneError, "the cgroup no longer exists", None),
+        (0, None, errno.ENODEV): (CgroupGoneError, "the cgroup no longer exists", None),
+        (0, None, errno.EPERM): (CgroupPermissionError, "not permitted", None),
+        (0, None, errno.EACCES): (CgroupPermissionError, "not permitted", None),
+        (0, None, errno.EROFS): (CgroupPermissionError, "the cgroup file system is mounted read-only", None),
+        (0, None, errno.ETIMEDOUT): (CgroupTimeoutError, "timed out waiting for the kernel", None),
+        (1, CgroupAction.CPUS, errno.EACCES): (
+            OutsideParentError,
+            "not a subset of the parent cgroup's cpuset",
+            None,
         ),
-    ),
-    (0, CgroupAction.MEMS, errno.ERANGE): (
-        OutOfRangeError,
-        "a memory node does not exist on this machine",
-        "check that the NUMA nodes are listed in /sys/devices/system/node/possible",
-    ),
-    (0, CgroupAction.SHARES, errno.ERANGE): (
-        OutOfRangeError,
-        "the value is out of range",
-        "cpu.weight must be between 1 and 10000",
-    ),
-    (0, CgroupAction.CPUS, errno.EINVAL): (
-        InvalidSettingError,
-        "none of these CPUs is usable",
-        "check that the CPUs are listed in /sys/devices/system/cpu/online; cgroup v1 rejects offline CPUs",
-    ),
-    (0, CgroupAction.MEMS, errno.EINVAL): (
-        InvalidSettingError,
-        "a memory node is offline",
-        "check that the NUMA nodes are listed in /sys/devices/system/node/has_memory",
-    ),
-    (1, CgroupAction.QUOTA, errno.EINVAL): (
-        InvalidSettingError,
-        "the quota is below 1000 µs or exceeds the parent cgroup's quota",
-        "raise or remove the parent's cpu.cfs_quota_us first",
-    ),
-    (2, CgroupAction.QUOTA, errno.EINVAL): (
-        InvalidSettingError,
-        "the quota is below 1000 µs or malformed",
-        "set a CPU limit of 10m or more",
-    ),
-    (2, CgroupAction.CONTROL, errno.EINVAL): (NoControllerError, "a controller is not available in this cgroup", None),
-    (2, CgroupAction.CONTROL, errno.ENOENT): (
-        NoControllerError,
-        "a controller is not available in this hierarchy",
-        None,
-    ),
-    (0, None, errno.EINVAL): (InvalidSettingError, "the kernel rejected the value", None),
-}
+        (1, CgroupAction.MEMS, errno.EACCES): (
+            OutsideParentError,
+            "not a subset of the parent cgroup's cpuset",
+            None,
+        ),
+        (0, CgroupAction.CPUS, errno.EBUSY): (
+            CgroupBusyError,
+            "a child cgroup has a larger cpuset",
+            "shrink the child cgroups first",
+        ),
+        (0, CgroupAction.MEMS, errno.EBUSY): (
+            CgroupBusyError,
+            "a child cgroup has a larger cpuset",
+            "shrink the child cgroups first",
+        ),
+        (1, CgroupAction.MEMORY, errno.EBUSY): (
+            CgroupBusyError,
+            "memory usage exceeds the new limit and cannot be reclaimed",
+            "raise the container's memory limit, or wait until its memory usage drops",
+        ),
+        (0, CgroupAction.REMOVE, errno.EBUSY): (
+            CgroupBusyError,
+            "the cgroup still contains tasks or child cgroups",
+            "stop the cgroup's processes first",
+        ),
+        (2, CgroupAction.ATTACH, errno.EBUSY): (
+            CgroupBusyError,
+            "a cgroup with controllers enabled for its children cannot contain processes",
+            "move the process into a leaf cgroup instead",
+        ),
+        (2, CgroupAction.CONTROL, errno.EBUSY): (
+            CgroupBusyError,
+            "the cgroup contains processes, which cgroup v2 allows only in leaf cgroups",
+            "set enforcement.parent to a cgroup without processes (under systemd, a delegated slice)",
+        ),
+        (2, CgroupAction.ATTACH, errno.EOPNOTSUPP): (
+            CgroupBusyError,
+            "the cgroup or one of its ancestors is threaded",
+            "use a cgroup whose cgroup.type is domain",
+        ),
+        (0, CgroupAction.ATTACH, errno.ENOSPC): (
+            EmptyCpusetError,
+            "the cgroup has no CPUs or no memory nodes yet",
+            None,
+        ),
+        (0, CgroupAction.CPUS, errno.ENOSPC): (
+            EmptyCpusetError,
+            "a cgroup with tasks must have at least one CPU",
+            None,
+        ),
+        (0, CgroupAction.MEMS, errno.ENOSPC): (
+            EmptyCpusetError,
+            "a cgroup with tasks must have at least one memory node",
+            None,
+        ),
+        (0, CgroupAction.CREATE, errno.ENOSPC): (
+            CgroupLimitError,
+            "the limit on the number or depth of cgroups has been reached",
+            None,
+        ),
+        (0, CgroupAction.CREATE, errno.EAGAIN): (
+            CgroupLimitError,
+            "the limit on the number or depth of cgroups has been reached",
+            None,
+        ),
+        (0, CgroupAction.CPUS, errno.ERANGE): (
+            OutOfRangeError,
+            "a CPU does not exist on this machine",
+            (
+                "check that the CPUs are listed in /sys/devices/system/cpu/possible; "
+                "run `pinfold checkpoint verify` to check whether the saved state is from another machine"
+            ),
+        ),
+        (0, CgroupAction.MEMS, errno.ERANGE): (
+            OutOfRangeError,
+            "a memory node does not exist on this machine",
+            "check that the NUMA nodes are listed in /sys/devices/system/node/possible",
+        ),
+        (0, CgroupAction.SHARES, errno.ERANGE): (
+            OutOfRangeError,
+            "the value is out of range",
+            "cpu.weight must be between 1 and 10000",
+        ),
+        (0, CgroupAction.CPUS, errno.EINVAL): (
+            InvalidSettingError,
+            "none of these CPUs is usable",
+            "check that the CPUs are listed in /sys/devices/system/cpu/online; cgroup v1 rejects offline CPUs",
+        ),
+        (0, CgroupAction.MEMS, errno.EINVAL): (
+            InvalidSettingError,
+            "a memory node is offline",
+            "check that the NUMA nodes are listed in /sys/devices/system/node/has_memory",
+        ),
+        (1, CgroupAction.QUOTA, errno.EINVAL): (
+            InvalidSettingError,
+            "the quota is below 1000 µs or exceeds the parent cgroup's quota",
+            "raise or remove the parent's cpu.cfs_quota_us first",
+        ),
+        (2, CgroupAction.QUOTA, errno.EINVAL): (
+            InvalidSettingError,
+            "the quota is below 1000 µs or malformed",
+            "set a CPU limit of 10m or more",
+        ),
+        (2, CgroupAction.CONTROL, errno.EINVAL): (
+            NoControllerError,
+            "a controller is not available in this cgroup",
+            None,
+        ),
+        (2, CgroupAction.CONTROL, errno.ENOENT): (
+            NoControllerError,
+            "a controller is not available in this hierarchy",
+            None,
+        ),
+        (0, None, errno.EINVAL): (InvalidSettingError, "the kernel rejected the value", None),
+    }
+)
 
 
 def run_all_writes(writes: Iterable[Callable[[], None]]) -> None:

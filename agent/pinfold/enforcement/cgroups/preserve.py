@@ -4,7 +4,6 @@ systemd then rewrites every file that it manages from the unit's properties (cgr
 that were written directly, such as the kubelet's exact CFS quota, of which systemd stores only whole percents.
 """
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -49,9 +48,9 @@ def preserve_oom_groups(root: Path) -> Iterator[None]:
     root: the root of the host's file system.
     """
     grouped = []
-    for directory, _, _ in os.walk(root / "sys/fs/cgroup"):
+    for directory, _, _ in (root / "sys/fs/cgroup").walk():
         with suppress(OSError):  # cgroup v1, or the scope has stopped
-            if directory.endswith(".scope") and (path := Path(directory, "memory.oom.group")).read_text() == "1\n":
+            if directory.name.endswith(".scope") and (path := directory / "memory.oom.group").read_text() == "1\n":
                 grouped.append(path)
     try:
         yield

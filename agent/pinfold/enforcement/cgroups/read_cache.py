@@ -50,7 +50,7 @@ class RecordingCgroupFiles:
         derive: may depend only on `inputs` and on its reads. Of a list of processes, it may use only whether it is empty.
         """
         if self._last is not None and self._last[0] == inputs and _have_same_outcomes(self._last[1]):
-            return cast("T", self._last[2])
+            return cast(T, self._last[2])
         self._last, self._recording = None, []
         try:
             result = derive()

@@ -388,7 +388,7 @@ def listed(*, more: bool) -> nri.SynchronizeResponse:
     return nri.SynchronizeResponse(more=more)
 
 
-_ContainerRequest = (
+type _ContainerRequest = (
     nri.CreateContainerRequest | nri.StartContainerRequest | nri.UpdateContainerRequest | nri.StopContainerRequest
 )
 _REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = frozendict(

@@ -35,7 +35,7 @@ class LastPass:
     located: Located = field(default_factory=lambda: Located(CgroupSnapshot(), {}))  # before the writes
     verdicts: Mapping[ContainerCgroup, ContainerVerdict] = frozendict()  # empty if the pass failed
     has_finished: bool = False  # if not, a container without a verdict may be running
-    containers: Instances = field(default_factory=dict)  # the kubelet's containers
+    containers: Instances = frozendict()  # the kubelet's containers
     running: frozenset[ContainerCgroup] = frozenset()  # those that the pod status reported as running
     generations: Mapping[str, int] = frozendict()  # by UID: the specs to which the verdicts apply
     failed: tuple[CgroupKey, ...] = ()  # the cgroups that still differ; the next pass visits their pods

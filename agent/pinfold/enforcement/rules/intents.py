@@ -61,9 +61,8 @@ from pinfold.policies.pods.requests import SizingOptions, pod_limits
 from pinfold.topology.machine import CPUTopology
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
-type AddedCPUs = Mapping[
-    str, Mapping[str, CPUSet]
-]  # by pod UID and container; see `pinfold.enforcement.rules.added_cpus`
+# by pod UID and container; see `pinfold.enforcement.rules.added_cpus`
+type AddedCPUs = Mapping[str, Mapping[str, CPUSet]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +83,7 @@ class CgroupOptions:
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
     topology: CPUTopology | None = None  # for the containers that run on one thread per core
     overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
-    added_cpus: AddedCPUs = field(default_factory=dict)
+    added_cpus: AddedCPUs = frozendict()
     isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`
     # by UID: the kubelet's pods whose sizes may differ from the saved allocated ones, as they were last reported
     resizing: Mapping[str, PodRecord] = frozendict()

@@ -5,7 +5,7 @@ belong to the administrator and are never changed. Source: systemd.resource-cont
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.model.pod import CPU, MEMORY, Pod
 from pinfold.policies.go_text import print_bytes
@@ -46,7 +46,7 @@ class LimitedCgroup:
     """
 
     name: str
-    limits: Limits = field(default_factory=dict)
+    limits: Limits = frozendict()
     children: Sequence[LimitedCgroup] = ()
 
 

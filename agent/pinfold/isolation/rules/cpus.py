@@ -42,9 +42,8 @@ from pinfold.policies.host_units.conflicts import (
 DEFAULT_IRQ = "default"
 
 
-type Key = tuple[
-    IsolationTarget, str
-]  # the string is a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
+# the string is a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
+type Key = tuple[IsolationTarget, str]
 _DEFAULT_IRQ_KEY: Key = (IsolationTarget.INTERRUPTS, DEFAULT_IRQ)
 
 
@@ -228,7 +227,7 @@ def list_written_cpusets(originals: OriginalHostAffinities, cgroup: str) -> list
     """Return the cpusets that pinfold may have given a cgroup and its ancestors."""
     groups = (PurePosixPath(cgroup), *PurePosixPath(cgroup).parents)
     saved = (originals.saved.get((IsolationTarget.SERVICES, str(each))) for each in groups)
-    return [*each.written | each.wider for each in saved if each is not None]
+    return [cpus for each in saved if each is not None for cpus in each.written | each.wider]
 
 
 def list_explained_affinities(

@@ -46,14 +46,16 @@ _NO_ANSWER = "the accountant has not answered; check that it is not older than t
 _LONGEST_BEAT_SECONDS = 3600
 _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
 _CREDENTIALS_HINT = "set tokenFile or a client certificate in reports.accountant; see `pinfold docs accountant`"
-_HINTS: dict[int, str] = {
-    HTTPStatus.UNAUTHORIZED: _CREDENTIALS_HINT,
-    HTTPStatus.FORBIDDEN: f"these credentials may not report for this node: {_CREDENTIALS_HINT}",
-    HTTPStatus.NOT_FOUND: "reports.accountant.url must name the accountant's queues.api port or its queues.socket",
-    HTTPStatus.METHOD_NOT_ALLOWED: "on the same machine, set the accountant's queues.socket, and reports.accountant.url to "
-    "unix:// and that path; otherwise set its queues.api.clientCA or queues.auth.kubernetes",
-    HTTPStatus.SERVICE_UNAVAILABLE: "the accountant is running but not ready; see its /readyz?verbose",
-}
+_HINTS: Mapping[int, str] = frozendict(
+    {
+        HTTPStatus.UNAUTHORIZED: _CREDENTIALS_HINT,
+        HTTPStatus.FORBIDDEN: f"these credentials may not report for this node: {_CREDENTIALS_HINT}",
+        HTTPStatus.NOT_FOUND: "reports.accountant.url must name the accountant's queues.api port or its queues.socket",
+        HTTPStatus.METHOD_NOT_ALLOWED: "on the same machine, set the accountant's queues.socket, and reports.accountant.url to "
+        "unix:// and that path; otherwise set its queues.api.clientCA or queues.auth.kubernetes",
+        HTTPStatus.SERVICE_UNAVAILABLE: "the accountant is running but not ready; see its /readyz?verbose",
+    }
+)
 _REJECTED_HINT = "see the accountant's log, and check that it is not older than this agent"
 _UNREACHABLE_HINT = "check that `pinfold queues serve` is running and reachable at reports.accountant.url"
 

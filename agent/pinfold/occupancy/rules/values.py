@@ -14,10 +14,10 @@ from pinfold.model.state import Epoch, PodPhase, ResizeState, Shortfall
 class Terms:
     """The desired, allocated, actual and effective requests of a pod or container."""
 
-    desired: ResourceList = field(default_factory=dict)
-    allocated: ResourceList = field(default_factory=dict)
-    actual: ResourceList = field(default_factory=dict)
-    effective: ResourceList = field(default_factory=dict)
+    desired: ResourceList = frozendict()
+    allocated: ResourceList = frozendict()
+    actual: ResourceList = frozendict()
+    effective: ResourceList = frozendict()
 
 
 @dataclass(frozen=True, slots=True)

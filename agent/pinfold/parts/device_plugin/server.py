@@ -30,7 +30,7 @@ from pinfold.support.servers.sockets import SocketAccess, SocketFile, SocketPath
 HANDOVER_SERVICE = "pinfold.DevicePluginHandover"
 FOLLOWER = "pinfold-follower"
 _PEER_SECONDS = 2.0
-Context = grpc.aio.ServicerContext[Any, Any]
+type Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class TokenServer:

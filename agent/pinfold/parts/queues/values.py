@@ -44,9 +44,9 @@ ZERO = ResourceQuantities()
 class QueueStatus:
     """A Queue's status as written by KAI's queue controller. Amounts are in CPUs and bytes, and include child queues."""
 
-    allocated: ResourceList = field(default_factory=dict)
-    allocated_non_preemptible: ResourceList = field(default_factory=dict)
-    requested: ResourceList = field(default_factory=dict)
+    allocated: ResourceList = frozendict()
+    allocated_non_preemptible: ResourceList = frozendict()
+    requested: ResourceList = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ class ClusterNode:
     """The fields of a Node that queues use. `gpu_memory_mib` is the memory of each GPU, or None if unknown."""
 
     name: str
-    allocatable: ResourceList = field(default_factory=dict)
+    allocatable: ResourceList = frozendict()
     gpu_memory_mib: int | None = None
     not_ready: str = ""  # why the node is unschedulable and excluded from cluster capacity
     labels: Mapping[str, str] = frozendict()

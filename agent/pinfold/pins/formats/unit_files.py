@@ -179,8 +179,8 @@ def _merge_files(files: UnitFiles, name: str, aliases: Mapping[str, list[str]]) 
         candidates = (*files.drop_ins.get(directory, ()) for directory in directories)
         for each in sorted(candidates, key=lambda each: each.rank):
             chosen.setdefault(each.name, each)
-    lines = (*fragment, *(*chosen[each].assignments for each in sorted(chosen)))
-    return [each for each in lines if each.section == kind.capitalize()]
+    added = [*chosen[name].assignments for name in sorted(chosen)]
+    return [each for each in (*fragment, *added) if each.section == kind.capitalize()]
 
 
 def _drop_in_directories(name: str) -> Iterator[str]:

@@ -32,9 +32,8 @@ _CONFLICTS_WITH_PINS = re.compile(r"(Startup)?Allowed(CPUs|MemoryNodes)|DisableC
 _DROP_IN = "zz-inherited.conf"  # it applies after the administrator's drop-ins, and before that of `pinfold pin`
 
 type _Copies = Mapping[str, Sequence[SettingGroup]]  # by the unit that gets them
-type _Running = Mapping[
-    str, Sequence[str]
-]  # by each of `Move.destinations`: that unit and those in it, if they are active
+# by each of `Move.destinations`: that unit and those in it, if they are active
+type _Running = Mapping[str, Sequence[str]]
 
 
 def advise_on_loss(move: Move, lost: Sequence[SettingGroup], running: _Running) -> str:

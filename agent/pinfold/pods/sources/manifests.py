@@ -40,7 +40,7 @@ class ManifestListing:
     problems: tuple[Problem, ...] = ()  # "FILE[:LINE]: message", one per error
     notes: tuple[Problem, ...] = ()  # lint findings, and files that are ignored; neither holds back a pod
     readable: bool = True  # False if the directory cannot be listed; `pods` then has the last known pods
-    files: Mapping[str, str] = field(default_factory=dict, compare=False)  # each pod's path, by "namespace/name"
+    files: Mapping[str, str] = field(default=frozendict(), compare=False)  # each pod's path, by "namespace/name"
 
 
 @dataclass(slots=True)

@@ -118,7 +118,7 @@ def probe_pods_api(path: Path, timeout_seconds: float) -> int:
             raise _convert_rpc_error(path, error) from error
 
 
-_Call = grpc.aio.UnaryStreamCall[v1alpha1.WatchPodsRequest, v1alpha1.WatchPodsEvent]
+type _Call = grpc.aio.UnaryStreamCall[v1alpha1.WatchPodsRequest, v1alpha1.WatchPodsEvent]
 
 
 class EventLoop(Protocol):

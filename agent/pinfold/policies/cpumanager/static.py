@@ -279,10 +279,10 @@ def _search_whole_cores(
     aligned = _aligned_regions(manager, affinity, min_numa_nodes) or [topology.all]
     levels = [topology.uncore_masks] if manager.options.prefer_uncore else []
     levels += [topology.numa_masks, topology.socket_masks]
-    parts = [
-        *sorted((free & aligned[0] & CPUSet(mask) for mask in masks.values()), key=len)
-        for masks in (levels if min_numa_nodes <= 1 else ())
-    ]
+    parts: list[CPUSet] = []
+    if min_numa_nodes <= 1:
+        for masks in levels:
+            parts += sorted((free & aligned[0] & CPUSet(mask) for mask in masks.values()), key=len)
 
     def preferred(region: CPUSet) -> list[CPUSet]:
         usual = take_cpus(topology, region, requests[0].count, manager.pick, min_numa_nodes=min_numa_nodes)

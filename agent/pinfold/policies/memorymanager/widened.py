@@ -14,9 +14,8 @@ from pinfold.policies.pods.host_workloads import is_host_workload
 
 MEMORY_NOT_CONFINED = "MemoryNotConfined"
 _MAX_NAMED_PODS = 5
-type PinAdviser = Callable[
-    [PodRecord], str
-]  # returns how to pin the memory of a pin; "" for a pod that it does not know
+# returns how to pin the memory of a pin; "" for a pod that it does not know
+type PinAdviser = Callable[[PodRecord], str]
 
 
 def list_pod_names(state: State, uids: Iterable[str]) -> list[str]:

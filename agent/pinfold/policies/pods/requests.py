@@ -10,7 +10,7 @@ That aggregation takes the largest size per container. `held_requests` also has 
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.model.pod import (
     Container,
@@ -39,7 +39,7 @@ class SizingOptions:
     skip_container_level_resources: bool = False  # ignore the containers; for requests only
     exclude_overhead: bool = False  # ignore `.spec.overhead`
     in_place_pod_level_resources: bool = False  # with use_status_resources: also include the pod-level status
-    non_missing_container_requests: ResourceList = field(default_factory=dict)  # defaults for unset requests
+    non_missing_container_requests: ResourceList = frozendict()  # defaults for unset requests
 
 
 _SPEC = SizingOptions()

@@ -360,10 +360,11 @@ def _diagnose(
 
 def describe_misalignment(managers: Managers, grants: Grants, uid: str, devices: PodDevices) -> str:
     """Describe the devices of a pod's containers that are on other NUMA nodes than their allocation; "" if there are none."""
-    return "; ".join(
-        *_describe_misaligned_devices(managers, grants, uid, name, held, devices.allocatable)
-        for name, held in (sorted(devices.containers.items()) if managers.aligned else ())
-    )
+    texts: list[str] = []
+    if managers.aligned:
+        for name, held in sorted(devices.containers.items()):
+            texts += _describe_misaligned_devices(managers, grants, uid, name, held, devices.allocatable)
+    return "; ".join(texts)
 
 
 def _describe_misaligned_devices(

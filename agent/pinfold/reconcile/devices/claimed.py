@@ -6,7 +6,7 @@ for all sidecars and app containers.
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from pinfold.model.cpuset import NodeMask
 from pinfold.model.device_counts import CountedDevices
@@ -21,7 +21,7 @@ from pinfold.model.resource_claims import (
     ResourceSlice,
 )
 
-ClaimResult = tuple[AllocatedDevice, ...] | str  # a claim's devices, or why they are unknown
+type ClaimResult = tuple[AllocatedDevice, ...] | str  # a claim's devices, or why they are unknown
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class ClaimableDevices:
     """The devices in a node's ResourceSlices."""
 
     numa_nodes: Mapping[DeviceID, int | None] = frozendict()
-    by_driver: DeviceNodes = field(default_factory=dict)  # only devices with a NUMA node
+    by_driver: DeviceNodes = frozendict()  # only devices with a NUMA node
     pools: frozenset[str] = frozenset()  # the pools whose devices must be in `numa_nodes`
     error: str = ""  # why devices may be missing from any pool
 

@@ -12,7 +12,7 @@ Source: kubelet cm/devicemanager, generateDeviceTopologyHints and devicesToAlloc
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import NamedTuple
 
@@ -56,13 +56,13 @@ type _Assignment = Mapping[str, DeviceNodes]  # by sidecar and app container, wi
 class DeviceInventory:
     """The devices of a node, and what determines how its kubelet assigns them."""
 
-    allocatable: DeviceNodes = field(default_factory=dict)
-    free: DeviceNodes = field(default_factory=dict)
+    allocatable: DeviceNodes = frozendict()
+    free: DeviceNodes = frozendict()
     kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown
     kubelet_scope: str = ""
     has_tokens: bool = False  # the agent advertises CPU tokens
     leaves_room: bool = True  # pods without devices avoid the devices' NUMA nodes; False for an estimate from totals
-    unpinned: UnpinnedCPUs = field(default_factory=dict)
+    unpinned: UnpinnedCPUs = frozendict()
 
     @classmethod
     def of(cls, devices: NodeDevices, state: State = EMPTY_STATE) -> DeviceInventory:

@@ -34,10 +34,10 @@ def encode_finding_fields(findings: Findings) -> FindingFields:
             fields[key] = str(finding)
         if kind is FindingKind.DEGRADED:
             fields["degradedReason"] = finding.reason
-    return cast("FindingFields", fields)
+    return cast(FindingFields, fields)
 
 
 def encode_optional_finding_fields(findings: Findings) -> OptionalFindingFields:
     """Return the same for the keys that are omitted if they are empty."""
     fields = {kind.key: str(findings[kind]) for kind in findings if kind.key in OptionalFindingFields.__optional_keys__}
-    return cast("OptionalFindingFields", fields)
+    return cast(OptionalFindingFields, fields)

@@ -124,7 +124,7 @@ def create_tls_client_context(ca_file: Path | None = None, ca_data: str = "") ->
     """Return a TLS client context that validates certificates as kubectl and other Go programs do, on every Python version.
 
     If no CA is given, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one.
-    Certificates without key identifiers, such as those of EKS, are accepted, although Python 3.13+ rejects them by default.
+    Certificates without key identifiers, such as those of EKS, are accepted, although Python rejects them by default.
     """
     context = ssl.create_default_context(cafile=None if ca_data else ca_file, cadata=ca_data or None)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

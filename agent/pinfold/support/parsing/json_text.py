@@ -9,12 +9,8 @@ STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'  # a pattern for a JSON string
 
 
 def repeated(pattern: bytes) -> bytes:
-    """Return a pattern that repeats another one possessively, so that it needs no memory for backtracking.
-
-    Before Python 3.11.5, as in Debian 12, a repetition that fails halfway keeps its position (gh-106052). The last
-    alternative never matches, but resets the position.
-    """
-    return rb"(?:%s|(?!))*+" % pattern
+    """Return a pattern that repeats another one possessively, so that it needs no memory for backtracking."""
+    return rb"(?:%s)*+" % pattern
 
 
 class JSONText(str):

@@ -27,8 +27,6 @@ class KillTimer:
 
     def __init__(self) -> None:
         self._library = ctypes.CDLL(None, use_errno=True)
-        if not hasattr(self._library, "timer_create"):  # glibc before 2.34
-            self._library = ctypes.CDLL("librt.so.1", use_errno=True)
         self._timer = ctypes.c_void_p()
 
     def __enter__(self) -> Self:

@@ -144,11 +144,11 @@ def _read_threads(host: Host) -> Iterator[tuple[tuple[PurePosixPath, int], Threa
         cpus = _read_cpus(mount / group / "cpuset.cpus.effective")
         return cpus or (read_cpuset(group.parent) if group.parts else CPUSet())
 
-    for directory, _, files in os.walk(mount) if read_cpuset(PurePosixPath()) else ():
-        group = PurePosixPath(Path(directory).relative_to(mount))
-        own = _read_cpus(Path(directory, "cpuset.cpus")) if "cpuset.cpus" in files else None
+    for directory, _, files in mount.walk() if read_cpuset(PurePosixPath()) else ():
+        group = PurePosixPath(directory.relative_to(mount))
+        own = _read_cpus(directory / "cpuset.cpus") if "cpuset.cpus" in files else None
         # The root cgroup is never changed, and has the kernel's threads.
-        for thread in map(int, read_text(Path(directory, "cgroup.threads")).split() if group.parts else ()):
+        for thread in map(int, read_text(directory / "cgroup.threads").split() if group.parts else ()):
             if thread:  # 0 stands for another PID namespace
                 with suppress(OSError):  # the thread has exited
                     yield (group, thread), ThreadCPUs(CPUSet.of(os.sched_getaffinity(thread)), read_cpuset(group), own)

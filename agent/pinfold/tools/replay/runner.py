@@ -55,7 +55,7 @@ class Context:
     is_checking: bool = False  # whether the results are only compared with `want`
     # whether the result of each operation has the node's allocations, whose size grows with the node's pods
     reports_states: bool = True
-    record: JSONObject = field(default_factory=dict)  # the one being replayed
+    record: JSONObject = frozendict()  # the one being replayed
     # the ID of the last record that the next one may follow, and the resulting node state
     last: tuple[str, Any] | None = None
 

@@ -257,7 +257,8 @@ def _render_numa_distances(topology: Topology) -> list[str]:
     if len(topology.numa) < 2 or not rows:
         return []
     ids = [node.id for node in topology.numa]
-    width = max(len(str(cell)) for cell in (*ids, *(*row for _, row in rows))) + 2
+    distances = [*row for _, row in rows]
+    width = max(len(str(cell)) for cell in (*ids, *distances)) + 2
     lines = ["distances" + "".join(f"{node:>{width}}" for node in ids)]
     lines += [f"{f'node {node}':>9}" + "".join(f"{cell:>{width}}" for cell in row) for node, row in rows]
     return [unwrapped(line) for line in lines]

@@ -120,7 +120,7 @@ def _extract_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path,
 
 
 def _open_tar(stream: IO[bytes], archive_path: Path) -> tarfile.TarFile:
-    return tarfile.open(fileobj=cast("IO[bytes]", _SizeLimitedStream(stream, archive_path)), mode="r|")
+    return tarfile.open(fileobj=cast(IO[bytes], _SizeLimitedStream(stream, archive_path)), mode="r|")
 
 
 def _open_decompressed(path: Path) -> IO[bytes]:
@@ -129,7 +129,7 @@ def _open_decompressed(path: Path) -> IO[bytes]:
     if magic.startswith(b"\xfd7zXZ\0"):
         return lzma.open(path)
     if magic.startswith(b"\x1f\x8b"):
-        return cast("IO[bytes]", gzip.open(path))
+        return cast(IO[bytes], gzip.open(path))
     if magic.startswith(b"BZh"):
         return bz2.open(path)
     return path.open("rb")

@@ -14,7 +14,7 @@ from pinfold.config.kubelet.locate import Kubelet
 from pinfold.config.kubelet.merged import FLAG
 from pinfold.config.kubelet.start import KubeletCommandLine
 
-Value = str | bool | Mapping[str, str]
+type Value = str | bool | Mapping[str, str]
 
 FLAGS = frozendict(
     kubeReserved="kube-reserved",

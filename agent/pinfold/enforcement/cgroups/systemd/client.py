@@ -10,7 +10,7 @@ import re
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -85,17 +85,19 @@ class SystemdPermissionError(SystemdError):
     hint = "run the agent as root"
 
 
-_KINDS: dict[str, type[SystemdError]] = {
-    f"{_NAME}.NoSuchUnit": NoSuchUnitError,
-    f"{_NAME}.UnitExists": UnitExistsError,
-    f"{_NAME}.OnlyByDependency": OnlyByDependencyError,
-    "org.freedesktop.DBus.Error.UnknownProperty": UnknownPropertyError,
-    "org.freedesktop.DBus.Error.UnknownMethod": UnsupportedCallError,
-    "org.freedesktop.DBus.Error.AccessDenied": SystemdPermissionError,
-    "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired": SystemdPermissionError,
-    "org.freedesktop.DBus.Error.NoReply": SystemdUnreachableError,
-    "org.freedesktop.DBus.Error.ServiceUnknown": SystemdUnreachableError,
-}
+_KINDS: Mapping[str, type[SystemdError]] = frozendict(
+    {
+        f"{_NAME}.NoSuchUnit": NoSuchUnitError,
+        f"{_NAME}.UnitExists": UnitExistsError,
+        f"{_NAME}.OnlyByDependency": OnlyByDependencyError,
+        "org.freedesktop.DBus.Error.UnknownProperty": UnknownPropertyError,
+        "org.freedesktop.DBus.Error.UnknownMethod": UnsupportedCallError,
+        "org.freedesktop.DBus.Error.AccessDenied": SystemdPermissionError,
+        "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired": SystemdPermissionError,
+        "org.freedesktop.DBus.Error.NoReply": SystemdUnreachableError,
+        "org.freedesktop.DBus.Error.ServiceUnknown": SystemdUnreachableError,
+    }
+)
 
 
 class _Reuse(threading.local):

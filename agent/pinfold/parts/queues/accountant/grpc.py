@@ -61,12 +61,14 @@ _THREADS = 4  # a dedicated pool, so that slow requests do not delay probes and 
 _STOP_SECONDS = 1.0
 UNREAD_BYTES = 16 * 1024 * 1024  # counts twice toward memory use, because each call builds its own response
 BOUNDS = GRPCServerLimits(connections=QUEUE_GRPC, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
-_CODES: dict[type[AgentError], grpc.StatusCode] = {
-    StandbyError: grpc.StatusCode.UNAVAILABLE,
-    NotInSyncError: grpc.StatusCode.FAILED_PRECONDITION,
-    UnknownNameError: grpc.StatusCode.NOT_FOUND,
-    BusyError: grpc.StatusCode.RESOURCE_EXHAUSTED,
-}
+_CODES: Mapping[type[AgentError], grpc.StatusCode] = frozendict(
+    {
+        StandbyError: grpc.StatusCode.UNAVAILABLE,
+        NotInSyncError: grpc.StatusCode.FAILED_PRECONDITION,
+        UnknownNameError: grpc.StatusCode.NOT_FOUND,
+        BusyError: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    }
+)
 _CALLER_CODES = frozendict(
     {
         HTTPStatus.UNAUTHORIZED: grpc.StatusCode.UNAUTHENTICATED,
@@ -74,10 +76,12 @@ _CALLER_CODES = frozendict(
         HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
     }
 )
-_ERRORS: dict[int, type[AgentError]] = {
-    HTTPStatus.NOT_FOUND: UnknownNameError,
-    HTTPStatus.SERVICE_UNAVAILABLE: StandbyError,
-}
+_ERRORS: Mapping[int, type[AgentError]] = frozendict(
+    {
+        HTTPStatus.NOT_FOUND: UnknownNameError,
+        HTTPStatus.SERVICE_UNAVAILABLE: StandbyError,
+    }
+)
 _HTTP = frozendict(
     ListQueues=("GET", "/v1/queues"),
     GetQueue=("GET", "/v1/queue"),
@@ -88,7 +92,7 @@ _HTTP = frozendict(
     Reclaim=("POST", "/v1/reclaim"),
     Simulate=("POST", "/v1/simulate"),
 )
-Context = grpc.aio.ServicerContext[bytes, bytes]
+type Context = grpc.aio.ServicerContext[bytes, bytes]
 type Handler = Callable[[Any], QueryResult]  # takes the request in its JSON form
 
 

@@ -74,7 +74,7 @@ LABELS = frozenset({QUEUE_LABEL, NODE_POOL_LABEL})  # KAI's defaults
 
 
 # Pods, pod groups and claims are numerous, so they are stored without a QueueObjects wrapper.
-_Decoded = QueueObjects | Pod | PodGroup | GPUCount
+type _Decoded = QueueObjects | Pod | PodGroup | GPUCount
 type _Entry = tuple[_Decoded | None, QueueObjects | None]  # an object, and the error in its latest version
 _DELETED: _Entry = None, None
 

@@ -298,9 +298,7 @@ def _merge_shard_views(views: Sequence[AccountantView]) -> AccountantView:
     whole = views[0]
     if len(views) == 1:
         return whole
-    return replace(
-        whole, shares={**whole.shares, **{name: share for view in views[1:] for name, share in view.shares.items()}}
-    )
+    return replace(whole, shares={**view.shares for view in views})
 
 
 def _format_status_gauges(view: AccountantView) -> Iterator[str]:

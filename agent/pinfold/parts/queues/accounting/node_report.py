@@ -25,7 +25,7 @@ Other keys that an agent writes (`pinfold.occupancy.formats.report`) are ignored
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, TypeGuard
 
@@ -86,7 +86,7 @@ class NodeReport:
     pods: Mapping[str, ReportedPod] = frozendict()
     gone: tuple[str, ...] = ()  # UIDs of the pods that terminated since `base`
     # the node's allocatable resources; empty in an incremental report if unchanged
-    allocatable: ResourceList = field(default_factory=dict)
+    allocatable: ResourceList = frozendict()
     boot_id: str = ""
     # by UID: the pods that ask their queue to grow from `allocated` to `requested`
     claims: Mapping[str, ReportedPod] = frozendict()

@@ -55,7 +55,7 @@ _METADATA = _keys(
     "name namespace labels annotations creationTimestamp uid resourceVersion generation generateName selfLink "
     "deletionTimestamp deletionGracePeriodSeconds ownerReferences finalizers managedFields"
 )
-_OBJECT: _Schema = {**_keys("apiVersion kind status"), "metadata": _METADATA}
+_OBJECT: _Schema = frozendict(_keys("apiVersion kind status"), metadata=_METADATA)
 _SCHEMAS: Mapping[str, _Schema] = frozendict(
     Queue={
         **_OBJECT,

@@ -13,9 +13,8 @@ from pinfold.parts.queues.simulator.jobs import Job
 from pinfold.parts.queues.simulator.reclaim_search import VictimPiece
 from pinfold.reconcile.preview import LocalWait
 
-type FindLocalWait = Callable[
-    [str], LocalWait | None
-]  # by "namespace/name"; None unless the pod waits on a host that reclaims
+# by "namespace/name"; None unless the pod waits on a host that reclaims
+type FindLocalWait = Callable[[str], LocalWait | None]
 
 
 def answer_for_host(job: Job, jobs: Sequence[Job], find_wait: FindLocalWait) -> JobAnswer | None:

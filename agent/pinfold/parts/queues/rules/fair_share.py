@@ -247,7 +247,7 @@ def _distribute_over_quota(
             else 0.0
             for position in unsatisfied
         ]
-        # Avoid sum(): since Python 3.12 it compensates for rounding errors, so its result would differ from KAI's.
+        # Avoid sum(): it compensates for rounding errors, so its result would differ from KAI's.
         total_adjusted = reduce(add, adjusted_weights)
         if total_adjusted == 0:
             break

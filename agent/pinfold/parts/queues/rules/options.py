@@ -63,7 +63,7 @@ class QueueOptions:
     # pinfold extension: the number of victims to examine before searches are shortened; the default takes a few seconds
     search_effort: int = 20_000
     quota_by_priority: bool = False  # pinfold extension: assign quotas in priority order if they exceed the capacity
-    # by queue name, as a fraction of the cluster's capacity
+    # By queue name, as a fraction of the cluster's capacity. No frozendict: saved evictions have a hash of this class's repr.
     past_usage: Mapping[str, ResourceQuantities] = field(default_factory=dict, hash=False)
     # the user set `k_value` explicitly, and so expects it to have an effect
     k_value_given: bool = field(default=False, compare=False)

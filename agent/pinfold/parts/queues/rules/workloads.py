@@ -64,7 +64,7 @@ class Directory:
         return cls(*directory, {each.name: each for each in topologies})
 
 
-_NO_RESOURCES: ResourceList = {}
+_NO_RESOURCES: ResourceList = frozendict()
 _LABELS = ("priorityClassName", "training.kubeflow.org/job-role", "ray.io/node-type")
 
 

@@ -207,10 +207,8 @@ class VictimSearch:
         ):
             left -= 1
             eviction_order.done(None, first.allocated())
-            for victim in (
-                first,
-                *(*self._evictable_jobs_by_node.get(node, ()) for node in candidate_nodes(first)),
-            ):
+            neighbors = [*self._evictable_jobs_by_node.get(node, ()) for node in candidate_nodes(first)]
+            for victim in (first, *neighbors):
                 rest = None if victim.job.name in seen else victim
                 seen.add(victim.job.name)
                 while rest is not None and (piece := pods_to_evict(rest)):

@@ -324,7 +324,7 @@ class PodPlacer:
         self._choices[choice.pod.uid] = choice
         for name in choice.nodes:
             self._nodes[name].chosen[choice.pod.uid] = choice.pod
-        self._mark_changed(*each.rooms & choice.nodes for each in self._with_room)
+        self._mark_changed(name for each in self._with_room for name in each.rooms & choice.nodes)
 
     def forget_choice(self, uid: str) -> None:
         """Stop keeping room for a pod that has waited for its volumes."""

@@ -6,7 +6,7 @@ Source: kube-scheduler plugins/defaultpreemption, PodEligibleToPreemptOthers.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
 
 type Victims = Mapping[str, Collection[str]]  # pod UIDs by node
@@ -18,7 +18,7 @@ RETRY_SECONDS = 5.0  # after a preemption was postponed
 class _Attempt[P]:
     pod: P
     expires: float
-    victims: Victims = field(default_factory=dict)  # the scheduler has chosen one of these nodes
+    victims: Victims = frozendict()  # the scheduler has chosen one of these nodes
     retry_at: float = inf
 
 

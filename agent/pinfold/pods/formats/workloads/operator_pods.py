@@ -210,11 +210,7 @@ def _build_spark_pod(spec: Level, role: str) -> EmbeddedPod:
         **template.get("spec").value,
         "containers": [main, *others, *(each.value for each in settings.get_all("sidecars"))],
         "initContainers": [each.value for each in inits],
-        "nodeSelector": {
-            key: value
-            for holder in (spec, template.get("spec"), settings)
-            for key, value in holder.get("nodeSelector").value.items()
-        },
+        "nodeSelector": {**holder.get("nodeSelector").value for holder in (spec, template.get("spec"), settings)},
         **{key: own[key] for key in ("schedulerName", "tolerations", "affinity") if key in own},
     }
     metadata = {

@@ -64,6 +64,22 @@ def test_event_contains_pod_and_reason() -> None:
         assert body["metadata"]["name"].startswith("p1.")
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        pytest.param("no\x1b[2J\r\nNormal\tPinned\x9b", "no\\u001b[2J\\u000d\\nNormal Pinned\\u009b", id="controls"),
+        pytest.param("\u202eon \ud800", "\\u202eon \\ud800", id="direction and surrogate"),
+        pytest.param("東" * 2000, "東" * 341, id="the limit is in bytes"),
+        pytest.param("\n" * 2000, "\\n" * 512, id="the limit includes the escapes"),
+    ],
+)
+def test_error_text_of_a_server_stays_one_line_of_text(text: str, expected: str) -> None:
+    with running_writer([]) as (writer, part, faults):
+        writer.enqueue(PodEvent(named("db"), "EvictionFailed", text, True))
+        part.until(lambda: faults == [None])
+        assert event_messages(part) == [expected]
+
+
 def test_retries_undelivered_events_but_not_rejected_ones() -> None:
     with running_writer([403, 500, 429]) as (writer, part, faults):
         writer.enqueue(pod_event(1))

@@ -14,13 +14,14 @@ from datetime import UTC, datetime
 
 from pinfold.errors import AgentError
 from pinfold.model.problems import Problem, ProblemKind
+from pinfold.model.text.safe_text import visible
 from pinfold.reconcile.events import PodEvent
 from pinfold.support.kube.client import HTTPClient, StatusError
 from pinfold.support.process.worker import Worker, backoff_seconds
 
 COMPONENT = "pinfold"
 MAX_WAITING = 200
-MAX_MESSAGE = 1024  # the API server's limit
+MAX_MESSAGE = 1024  # bytes; the API server's limit
 INTERVAL_SECONDS = 0.2
 PROBLEM_SECONDS = 600.0  # a failed Event stays a problem this long, unless a later one is written
 _MAX_ANSWER = 64 << 10
@@ -108,6 +109,8 @@ class EventWriter:
     def _encode(self, event: PodEvent, timestamp: float) -> dict[str, object]:
         stamp = datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         pod = event.pod
+        # A message can quote a webhook or a proxy, and is shown on terminals.
+        message = visible(event.message).encode()[:MAX_MESSAGE].decode(errors="ignore")
         return {
             "apiVersion": "v1",
             "kind": "Event",
@@ -121,7 +124,7 @@ class EventWriter:
             },
             "type": "Warning" if event.warning else "Normal",
             "reason": event.reason,
-            "message": event.message[:MAX_MESSAGE],
+            "message": message,
             "source": {"component": COMPONENT, "host": self._node},
             "reportingComponent": COMPONENT,
             "reportingInstance": self._node,

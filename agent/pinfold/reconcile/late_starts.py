@@ -158,5 +158,6 @@ def describe_unpinned_start(containers: tuple[str, ...], pod: Pod | None = None)
         )
     return (
         f"container {', '.join(containers)} started before its cpuset was applied; "
-        "restart the container if its program reads the CPU count only at startup, as a JVM does"
+        "restart the container if its program counts the CPUs only at startup and ignores the CFS quota, "
+        "as Node.js, nproc and Go's runtime.NumCPU do"
     )

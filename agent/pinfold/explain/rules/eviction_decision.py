@@ -3,8 +3,9 @@
 `pinfold.reconcile.eviction_timers` has the timers. The API server enforces disruption budgets.
 
 Running replicas take turns of 20 seconds, or of a shorter `intervalSeconds`, so that two agents do not evict together. Each
-replica adds up to one turn to the wait. Turns need the same length on all nodes. The difference between two nodes' clocks, plus
-the API server's time to apply an eviction, must be less than a quarter of a turn.
+replica adds up to one turn to the wait, and so does each replacement that is created meanwhile. A pod can miss its turn while
+another replica is down, or when the workload is scaled. Turns need the same length on all nodes. The difference between two
+nodes' clocks, plus the API server's time to apply an eviction, must be less than a quarter of a turn.
 
 The replicas are the pods of one controller, or of all ReplicaSets of one Deployment. A running pod stays while another is
 missing, not ready or terminating, or if they cannot be listed. Kubernetes applies no disruption budget to a pending pod.

@@ -29,6 +29,7 @@ class Replica:
     name: str
     is_ready: bool = True
     is_terminating: bool = False
+    creation_timestamp: str = ""  # RFC 3339 in UTC, which sorts as text
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +63,13 @@ def find_disruption(listing: ReplicaListing) -> str:
 def find_turn(listing: ReplicaListing, turn_seconds: float, now_seconds: float) -> float:
     """Return the Unix time at which the pod's turn starts: the current one if it is less than half over, or else the next.
 
-    The replicas take turns in the order of their UIDs. The turns follow the clock and not a timer, so that no two agents
-    share one, whenever their timers have started.
+    The turns follow the clock and not a timer, so that no two agents share one, whenever their timers have started.
+
+    The newest replica is first, so a replacement delays the pod by one turn at most. In any other order, it could advance
+    the pod's turn to a time that has passed when the agent lists the replicas again, and the pod would lose a whole round.
     """
-    rank = sorted(replica.uid for replica in listing.replicas).index(listing.uid)
+    replicas = sorted(listing.replicas, key=lambda replica: (replica.creation_timestamp, replica.uid), reverse=True)
+    rank = [replica.uid for replica in replicas].index(listing.uid)
     round_seconds = turn_seconds * len(listing.replicas)
     start = (now_seconds - rank * turn_seconds) // round_seconds * round_seconds + rank * turn_seconds
     return start if now_seconds < start + turn_seconds / 2 else start + round_seconds

@@ -34,5 +34,6 @@ def decode_replicas(pods: Iterable[JSONObject], workload: Workload) -> tuple[Rep
             if condition.get("type").text() == "Ready" and condition.get("status").text() != "True":
                 is_ready = False
         is_terminating = metadata.get("deletionTimestamp").present
-        replicas.append(Replica(metadata["uid"].text(), metadata["name"].text(), is_ready, is_terminating))
+        created = metadata.get("creationTimestamp").text()
+        replicas.append(Replica(metadata["uid"].text(), metadata["name"].text(), is_ready, is_terminating, created))
     return tuple(replicas)

@@ -194,6 +194,13 @@ def test_cleanup_runs_only_after_uninstall_is_confirmed(cleanup, state, objects,
     assert (state / "pinfold_state").exists()
 
 
+@pytest.mark.parametrize("words", ["node", "node --timeout 3600", "wait --namespace ns --timeout 3600"])
+def test_list_that_never_ends_is_refused_without_a_retry(cleanup, words):
+    status, output, writes = cleanup({DAEMONSETS: {"items": [], "metadata": {"continue": "same"}}}, *words.split())
+    assert (status, writes) == (3, [])
+    assert "the server repeats a continue token" in output
+
+
 @pytest.mark.parametrize(
     ("namespace", "has_host_pid", "pods", "expected"),
     [("ns", False, 0, 3), ("other", True, 1, 3), ("other", False, 1, 0), ("other", True, 0, 0)],

@@ -231,6 +231,20 @@ def test_usage_errors_are_explained(user: User, arguments: str, status: int, mes
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.parametrize("command", ["nodes", "pods", "wait -l app=db --timeout=1h"])
+def test_list_that_never_ends_is_refused(server: APIServer, tmp_path: Path, command: str) -> None:
+    class CachingProxy(APIServer):
+        def answer(self, asked, to):
+            self.requests.append(asked)
+            to.json({"metadata": {"continue": "same" if len(self.requests) < 5 else ""}, "items": []})
+
+    proxy = CachingProxy(server.objects)
+    with user_of(proxy, tmp_path, packages.kubernetes()) as user:
+        done = user.kubectl("pinfold", *command.split())
+    assert (done.returncode, done.stdout, len(proxy.requests)) == (3, "", 2)
+    assert "the list never ends, because the server repeats a continue token" in done.stderr
+
+
 def test_missing_crd_is_an_error(user: User, server: APIServer) -> None:
     del server.objects["noderesourcetopologies"]
     done = user.kubectl("pinfold", "pods")

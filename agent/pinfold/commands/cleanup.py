@@ -52,6 +52,7 @@ lazy from pinfold.support.kube.access import AccessError
 lazy from pinfold.support.kube.active_pods import list_active_pods, list_containers, requests_tokens
 lazy from pinfold.support.kube.client import HTTPClient
 lazy from pinfold.support.kube.paged_list import Object
+lazy from pinfold.support.kube.pagination import EndlessListError
 lazy from pinfold.support.process.own_pod import own_pod_name
 lazy from pinfold.support.servers.sockets import check_sockets_not_in_use
 lazy from pinfold.tools.installation.host import Host, delete
@@ -257,6 +258,8 @@ def _list_agents(server: HTTPClient) -> list[Object]:
 def _is_agent_installed(server: HTTPClient) -> bool:
     try:
         return bool(_list_agents(server))
+    except EndlessListError:
+        raise
     except AccessError:  # the new RBAC permissions may not have propagated yet
         return True
 
@@ -301,8 +304,8 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
             if found and delete_agents:
                 _delete_agents(server, found, namespace)
                 delete_agents = False
-        except AccessError:  # the new RBAC permissions may not have propagated yet
-            if time.monotonic() >= deadline:
+        except AccessError as error:  # the new RBAC permissions may not have propagated yet
+            if time.monotonic() >= deadline or isinstance(error, EndlessListError):
                 raise
             found = []
         if found and all(map(is_rolled_out, found)):

@@ -137,7 +137,8 @@ def user_of(server: APIServer, directory: Path, kubectl_directory: Path) -> Iter
         for path, content in files.items():
             path.write_text(yaml.safe_dump({"apiVersion": "v1", "kind": "Config", **content}))
         programs = os.pathsep.join([str(kubectl_directory), str(Path(sys.executable).parent)])
+        environment = {"PATH": programs, "HOME": str(directory), "KUBECONFIG": os.pathsep.join(map(str, files))}
         try:
-            yield User({"PATH": programs, "HOME": str(directory), "KUBECONFIG": os.pathsep.join(map(str, files))})
+            yield User(environment | {"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
         finally:
             server.events.put(None)

@@ -34,6 +34,7 @@ from pinfold.support.kube.objects import (
     require_object,
     room_to_decode,
 )
+from pinfold.support.kube.pagination import record_token
 from pinfold.support.process.worker import STEADY_SECONDS, backoff_seconds
 
 WATCH_SECONDS = 300  # the minimum watch timeout; the requested one is up to twice as long, at random
@@ -276,7 +277,7 @@ class ListWatch:
 
         first_page_only: raise _MorePagesError instead of reading a second page.
         """
-        more = ""
+        more, tokens = "", set[str]()
         for _ in range(self._limits.pages):
             more, version = yield from self._read_page(more)
             versions.append(version)
@@ -284,6 +285,7 @@ class ListWatch:
                 return
             if first_page_only:
                 raise _MorePagesError
+            record_token(more, tokens, self._where)
         raise AccessError(f"{self._where}: the list exceeds {self._limits.pages} pages")
 
     def _read_page(self, token: str) -> Generator[object, None, tuple[str, str]]:

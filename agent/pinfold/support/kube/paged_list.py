@@ -6,7 +6,7 @@ from typing import Any
 from pinfold.support.kube.access import AccessError
 from pinfold.support.kube.client import HTTPClient
 from pinfold.support.kube.objects import decode_json
-from pinfold.support.parsing.pagination import read_pages
+from pinfold.support.kube.pagination import read_pages
 
 MAX_LIST = 64 << 20
 
@@ -28,5 +28,5 @@ def list_pages(
 ) -> Iterator[Object]:
     """Yield the pages of the list at `path`, each with at most `size` objects. Raises AccessError."""
     return read_pages(
-        lambda each: decode_json(server.get(path, each, limit=max_bytes), path), {**query, "limit": str(size)}
+        lambda each: decode_json(server.get(path, each, limit=max_bytes), path), {**query, "limit": str(size)}, path
     )

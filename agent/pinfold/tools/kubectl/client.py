@@ -24,8 +24,8 @@ from urllib.parse import quote, urlencode, urlsplit
 from pinfold.errors import AgentError, BadInputError
 from pinfold.model.text.safe_text import visible
 from pinfold.occupancy.formats.node_resource_topology import API_VERSION, PLURAL
+from pinfold.support.kube.pagination import Page, read_pages
 from pinfold.support.output import print_document
-from pinfold.support.parsing.pagination import Page, read_pages
 from pinfold.support.progress import report_progress
 
 MAX_NAMES = 32  # objects that are requested one by one
@@ -184,7 +184,8 @@ class Kubectl:
                 raise KubectlError(f"cannot list {selection.resource.name}: the response is not a list")
             return page
 
-        return read_pages(get, ({"limit": str(self._chunk_size)} if self._chunk_size else {}) | options)
+        limit = {"limit": str(self._chunk_size)} if self._chunk_size else {}
+        return read_pages(get, limit | options, f"cannot list {selection.resource.name}")
 
     def _build_request(self, selection: Selection, query: Mapping[str, str]) -> Sequence[str]:
         """Return kubectl's arguments for a request about these objects."""

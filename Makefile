@@ -6,7 +6,7 @@ PYTEST := $(BIN)/python -m pytest -q
 # The pinned Helm version is installed with micromamba. `generate` prefers it, and the other targets prefer the one on PATH.
 PINNED_HELM = $(addsuffix /helm,$(shell test ! -x $(BIN)/python || $(BIN)/python -m tests.e2e.packages helm))
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs gcc iproute2 iptables \
-	libc6-dev libomp5-14 liburing-dev lintian mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
+	libc6-dev libomp5-14 liburing-dev lintian mmdebstrap openssl procps prometheus qemu-system-x86 qemu-utils runc systemd-container
 # Tests marked `real` that can run beside a cluster.
 TOOLS := tests/chart tests/docs/test_alerts.py tests/docs/test_monitoring.py tests/parts/scheduler tests/commands/test_kubectl.py tests/release tests/status/test_page_real.py tests/systemd
 
@@ -18,7 +18,7 @@ help:
 venv: .venv/installed ## Create .venv with the locked dependencies
 .venv/installed: requirements.lock pyproject.toml
 	@test -x $(BIN)/pip || $(PYTHON) -B -c 'import release, importlib.util as util, sys; \
-		util.find_spec("ensurepip") or sys.exit("ensurepip is missing; as root, run: apt-get install python3-venv")'
+		util.find_spec("ensurepip") or sys.exit("ensurepip is missing; as root, run: apt-get install python3.15-venv")'
 	test -x $(BIN)/pip || $(PYTHON) -m venv .venv
 	$(BIN)/pip install -q --no-deps -r requirements.lock
 	$(BIN)/pip install -q -e '.[dev]'
@@ -64,7 +64,7 @@ test-vm: packages ## As root: test the systemd unit in a virtual machine
 ci: ## As root: run everything, or only STAGES
 	bash .ci/run $(STAGES)
 
-lock: venv ## Rewrite requirements.lock; UPGRADE=1 upgrades to the newest versions
+lock: venv ## Rewrite requirements.lock; UPGRADE=1 upgrades it and the packaged Python
 	$(BIN)/pip install -q uv
 	$(BIN)/python -m release.lock $(if $(UPGRADE),--upgrade)
 

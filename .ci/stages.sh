@@ -9,7 +9,7 @@ export PYTEST_ADDOPTS="--durations=0 --durations-min=2 --maxprocesses=$WORKERS"
 
 stage_packages() {
     apt-get -qq update
-    apt-get -qq install -y --no-install-recommends make python3-venv > /dev/null
+    apt-get -qq install -y --no-install-recommends make > /dev/null
     make venv
     .venv/bin/python -m tests.rotation select > "$work/rotation"
     [ "$selected" != "packages lint" ] || return 0
@@ -96,10 +96,10 @@ stage_cluster() {
     rotating .venv/bin/python -m tests.rotation passed cluster
 }
 
-# The installed wheel, on Debian's Python, which is the oldest that pinfold supports.
+# The installed wheel, without the source beside it.
 stage_wheel() {
     .venv/bin/python -m build --wheel --no-isolation --outdir "$work/dist" > /dev/null
-    /usr/bin/python3 -m venv "$work/venv"
+    "$work/bin/python3" -m venv "$work/venv"
     "$work/venv/bin/pip" install -q --no-deps -r requirements.lock
     "$work/venv/bin/pip" install -q --no-deps "$work"/dist/*.whl
     copy_checkout wheel ':!agent'

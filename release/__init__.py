@@ -1,4 +1,4 @@
-"""Release tooling: generated documentation, the Helm chart's generated files, the lock file, and the packages (targets.mk).
+"""Release tooling: generated documentation, the Helm chart's generated files, the lock files, and the packages (targets.mk).
 
 Every build imports this module first, so it rejects an old Python. It must therefore use no recent syntax.
 """
@@ -6,12 +6,12 @@ Every build imports this module first, so it rejects an old Python. It must ther
 import sys
 from pathlib import Path
 
-OLDEST_PYTHON = (3, 11)  # as requires-python in pyproject.toml
+PYTHON = "3.15"  # as in .python-version; the packages bring this version
 
-if sys.version_info < OLDEST_PYTHON:
+if sys.version_info < (3, 15):  # noqa: UP036
     sys.exit(
-        f"pinfold needs Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]} or later, but {sys.executable} is "
-        f"{sys.version.split()[0]}; build on another machine, or see docs/guides/systemd.md"
+        f"pinfold needs Python {PYTHON}, but {sys.executable} is {sys.version.split()[0]}; "
+        f"run `uv venv --seed --python {PYTHON}` and `. .venv/bin/activate`, and try again"
     )
 
 # The tools describe this checkout, and `make deb` runs them without an installed pinfold.

@@ -1,10 +1,11 @@
 """Builds the Debian package with dpkg-buildpackage: `python3 -m release.deb [--output dist]`.
 
 The build runs in a temporary copy of the source, so the checkout stays clean. debian/rules does the work. This module needs
-only the standard library.
+only the standard library, and the build needs debhelper and micromamba.
 """
 
 import argparse
+import os
 import shutil
 import subprocess
 import sys
@@ -17,15 +18,14 @@ from pathlib import Path
 from pinfold import __version__
 from pinfold.support.version import NOTE, build_commit
 from pinfold.tools.manual import ATTACHMENTS
-from release.bundle import BuildError, check_output_directory, run
-from release.lock import CHECKOUT
+from release.building import CHECKOUT, BuildError, check_output_directory, run
 
 SOURCE = (
     *("agent", "completion", "debian", "docs", "man", "release", "systemd"),
     *("LICENSE", "README.md", "hatch_build.py", "pyproject.toml", "requirements.lock"),
     *ATTACHMENTS.values(),
 )
-_INSTALL_TOOLS = "on Debian 12, Ubuntu 24.04 or later, run as root: apt-get install debhelper python3-venv"
+_INSTALL_TOOLS = "on Debian 12, Ubuntu 24.04 or later, run as root: apt-get install debhelper"
 
 
 def make(output: Path, source: Path = CHECKOUT) -> Path:
@@ -40,10 +40,11 @@ def make(output: Path, source: Path = CHECKOUT) -> Path:
     with tempfile.TemporaryDirectory() as temporary:
         tree = Path(temporary) / "pinfold"
         copy_source(source, tree)
-        (tree / "agent" / NOTE).write_text(build_commit(source / "agent"), encoding="ascii")
+        (tree / "agent/pinfold" / NOTE).write_text(build_commit(source / "agent/pinfold"), encoding="ascii")
         _add_changelog_entry(tree / "debian/changelog", source)
         # No compiler is needed, because the dependencies are installed from wheels.
-        run(["dpkg-buildpackage", "--build=binary", "--no-sign", "--no-pre-clean", "--ignore-builtin-builddeps"], tree)
+        options = ("--build=binary", "--no-sign", "--no-pre-clean", "--ignore-builtin-builddeps")
+        run(["dpkg-buildpackage", *options], tree, {**os.environ, "PYTHON": sys.executable})
         (built,) = tree.parent.glob("pinfold_*.deb")
         output.mkdir(parents=True, exist_ok=True)
         for earlier in output.glob("pinfold_*.deb"):  # so that `apt install ./pinfold_*.deb` names one file

@@ -10,26 +10,15 @@ Installs or upgrades pinfold from this directory. Needs root and no network.
 
   --prefix DIR  installation directory (default: /opt/pinfold)
 
-The script verifies SHA256SUMS and the requirements in BUNDLE.txt, and then creates a virtual environment. It installs the
-wheels, the systemd unit, the group, the directories, the man page, shell completion and, the first time, a configuration. It
-does not start or restart the agent, and running pods are not affected. Set PYTHON, such as PYTHON=python3.11, to choose the
-interpreter.
+The script verifies SHA256SUMS and the requirements in BUNDLE.txt. It then installs pinfold with its own Python, the systemd
+unit, the group, the directories, the man page, shell completion and, the first time, a configuration. It does not start or
+restart the agent, and running pods are not affected. If the script is interrupted, run it again.
 END
 }
 
 die() {
     printf 'install.sh: %s\n' "$1" >&2
     exit "${2:-3}"
-}
-
-version_of() {
-    "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])'
-}
-
-install_wheels() { # the interpreter, options of pip
-    interpreter=$1
-    shift
-    PYTHONPATH=$(echo wheels/pip-*.whl) "$interpreter" -m pip install --quiet --no-index --find-links wheels "$@" pinfold
 }
 
 prefix=/opt/pinfold
@@ -49,6 +38,7 @@ while [ $# -gt 0 ]; do
 done
 case $prefix in
     *[\#\&:\\]*) die "--prefix $prefix: must not contain #, &, a colon or a backslash" 2 ;;
+    *[[:space:]\"\'%]*) die "--prefix $prefix: must not contain spaces, quotes or %" 2 ;;
     /*) ;;
     *) die "--prefix $prefix: must be an absolute path" 2 ;;
 esac
@@ -56,38 +46,19 @@ esac
 [ "$(id -u)" = 0 ] || die "needs root"
 [ ! -e /usr/lib/systemd/system/pinfold.service ] || die "pinfold is installed as a package: upgrade it with apt, or remove it first"
 sha256sum --check --quiet SHA256SUMS || die "the bundle is damaged: download it again; nothing has been installed"
-wanted=$(sed -n 's/^needs Python \([0-9.]*\) .*/\1/p' BUNDLE.txt)
-python=${PYTHON:-$(command -v "python$wanted" || command -v python3 || true)}
-[ -n "$python" ] || die "needs Python $wanted: install it, or set PYTHON to its path"
-found=$(version_of "$python") || die "$python is not a Python interpreter"
-[ "$found" = "$wanted" ] || die "this bundle is for Python $wanted, but $python is $found: set PYTHON to another interpreter, or build a bundle for $found"
-"$python" -c 'import venv' 2> /dev/null || die "$python lacks the module venv: install the complete standard library"
-if [ -e "$prefix/bin/python" ] || [ -L "$prefix/bin/python" ]; then
-    [ "$(version_of "$prefix/bin/python" 2> /dev/null)" = "$wanted" ] ||
-        die "$prefix has an environment for another Python: delete it, and run this script again; the configuration and the state are elsewhere"
-fi
-machine=$(sed -n 's/^needs Python [0-9.]* and \([^,]*\),.*/\1/p' BUNDLE.txt)
+machine=$(sed -n 's/^needs \([^,]*\),.*/\1/p' BUNDLE.txt)
 [ "$(uname -m)" = "$machine" ] || die "this bundle is for $machine: build one with --machine $(uname -m)"
 if command -v systemd-sysusers > /dev/null; then
     systemd=$(systemd-sysusers --version | sed -n '1s/^systemd \([0-9]*\).*/\1/p')
     [ "${systemd:-0}" -ge 252 ] || die "needs systemd 252 or later, but this host has ${systemd:-an unknown version}: upgrade the host, or use the Helm chart"
-    case $prefix in
-        *[[:space:]\"\'%]*) die "--prefix $prefix: a path in a unit must not contain spaces, quotes or %" 2 ;;
-    esac
 fi
 for directory in "$prefix" /etc/pinfold /etc/systemd/system /etc/sysusers.d /etc/tmpfiles.d /usr/local/bin /usr/local/share; do
     while [ ! -e "$directory" ] && [ ! -L "$directory" ]; do directory=$(dirname "$directory"); done
     if [ ! -d "$directory" ] || [ ! -w "$directory" ]; then die "$directory is not a writable directory"; fi
 done
-install_wheels "$python" --dry-run --ignore-installed --report /dev/null ||
-    die "the wheels do not fit this host; the bundle $(grep '^needs' BUNDLE.txt)"
+pinfold/bin/python3 -I -c 'import grpc, pydantic' || die "the bundle does not run on this host; it $(grep '^needs' BUNDLE.txt)"
 
-"$python" -m venv --without-pip "$prefix"
-# pip deletes the files in RECORD before it installs. An evicted service could start while one of these two is missing.
-for record in "$prefix"/lib/python*/site-packages/pinfold-*.dist-info/RECORD; do
-    [ ! -f "$record" ] || sed -i -e '\#^pinfold/__init__.py,#d' -e '\#^agent/node/state/holds.py,#d' "$record"
-done
-install_wheels "$prefix/bin/python" --upgrade --force-reinstall
+pinfold/bin/python3 -I -m pinfold.tools.installation.bundle "$prefix" || exit 3
 share=$prefix/share
 
 link() {

@@ -2,10 +2,10 @@
 
 `python -m release.lock [--upgrade]` rewrites it from pyproject.toml with uv. It is a pip requirements file in three
 sections, so that the image and the bundle can omit the development tools. A package is in the first section that needs it.
-The same command writes tests/requirements.txt, the part of these versions that the default suite needs.
+The same command writes tests/requirements.txt, the part of these versions that the default suite needs. With
+`--upgrade`, it also moves the interpreter in release/python.lock to its newest build.
 
-Install from it with `--no-deps`. Before 23.3, pip resolves a dependency with an extra, such as `coverage[toml]`, to its
-newest version instead of the locked one, and then rejects it for having no hash.
+Install from it with `--no-deps`, because it already has every dependency.
 """
 
 import argparse
@@ -18,7 +18,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-CHECKOUT = Path(__file__).resolve().parents[1]
+from release import PYTHON, interpreter
+from release.building import CHECKOUT
+
 LOCK = CHECKOUT / "requirements.lock"
 TEST_REQUIREMENTS = CHECKOUT / "tests/requirements.txt"
 HEADER = "# Generated from pyproject.toml by `make lock`. Do not edit.\n"
@@ -32,7 +34,7 @@ def declared() -> dict[str, list[str]]:
     tools = [requirement for requirement in extras["dev"] if requirement != "pinfold[test]"]
     return {
         "runtime": document["project"]["dependencies"],
-        "build": [*document["build-system"]["requires"], "pip"],  # the bundle brings its own pip
+        "build": document["build-system"]["requires"],
         "dev": [*extras["test"], *tools],
     }
 
@@ -66,13 +68,18 @@ def _entries(text: str) -> dict[str, str]:
 
 
 def _resolve(requirements: Sequence[str], preferred: str) -> dict[str, str]:
-    """Resolve for every supported Python and platform, keeping the versions in `preferred` if possible."""
+    """Resolve for every platform, keeping the versions in `preferred` if possible."""
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory) / "requirements.txt"
         output.write_text(preferred, encoding="utf-8")
-        options = ("--quiet", "--universal", "--python-version=3.15", "--generate-hashes", f"--output-file={output}")
-        # The lock file has one entry per package, so avoid resolving different versions for different Python versions.
-        command = [sys.executable, "-m", "uv", "pip", "compile", *options, "--fork-strategy=fewest", "-"]
+        options = (
+            "--quiet",
+            "--universal",
+            f"--python-version={PYTHON}",
+            "--generate-hashes",
+            f"--output-file={output}",
+        )
+        command = [sys.executable, "-m", "uv", "pip", "compile", *options, "-"]
         subprocess.run(command, input="\n".join(requirements), text=True, check=True)
         return _entries(output.read_text(encoding="utf-8"))
 
@@ -81,7 +88,10 @@ def main() -> None:
     """Rewrite the lock file and the requirements of the default suite."""
     parser = argparse.ArgumentParser(prog="python -m release.lock", description=__doc__)
     parser.add_argument("--upgrade", action="store_true", help="move every package to its newest allowed version")
-    previous = "" if parser.parse_args().upgrade else LOCK.read_text(encoding="utf-8")
+    upgrade = parser.parse_args().upgrade
+    if upgrade:
+        interpreter.LOCK.write_text(interpreter.resolve_newest(), encoding="utf-8")
+    previous = "" if upgrade else LOCK.read_text(encoding="utf-8")
     sections = declared()
     remaining = _resolve([*requirements for requirements in sections.values()], previous)
     everything, text = "".join(remaining.values()), HEADER

@@ -58,7 +58,7 @@ manifests: check-registry ## Pack the plain manifests in dist/, with the image o
 	tar -czf dist/$(NAME)-manifests.tar.gz -C build $(NAME)-manifests
 
 deb: ## Build the Debian package in dist/
-	@command -v $(PYTHON) > /dev/null || { echo "$(PYTHON) is missing; as root, run: apt-get install debhelper python3-venv" >&2; exit 3; }
+	@command -v $(PYTHON) > /dev/null || { echo "$(PYTHON) is missing; README.md says how to get Python 3.15" >&2; exit 3; }
 	$(PYTHON) -B -m release.deb
 
 dist: venv deb ## Build the Debian package, the source archive, its wheel and the offline bundle in dist/

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from pinfold import __version__
-from release.lock import CHECKOUT
+from release.building import CHECKOUT
 
 UNRELEASED = "Not released yet."
 # A file, the pattern whose first match is its version, and the remedy.

@@ -22,6 +22,7 @@ class Check:
 
 
 CLEANUP = ("agent/pinfold/commands/cleanup.py", "charts/pinfold/templates/cleanup")
+PACKAGING = ("release/deb", "release/interpreter.py", "release/python.lock", "release/tree.py", "requirements.lock")
 DEVICE_PLUGIN = (
     "agent/pinfold/parts/device_plugin/",
     "agent/pinfold/support/kube/active_pods.py",
@@ -53,7 +54,7 @@ CHECKS = {
         "tools",
         ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py"),
     ),
-    "pythons": Check("2", 2, "tools", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "bare-hosts": Check("2", 2, "tools", (*PACKAGING, "debian/", "tests/systemd/test_other_systems.py")),
     "page-cache": Check(
         "13",
         19,
@@ -123,6 +124,7 @@ CHECKS = {
             "docs/guides/systemd.md",
             "release/bundle.py",
             "release/install.sh",
+            "release/tree.py",
             "systemd/",
             "tests/systemd/",
         ),

@@ -298,7 +298,7 @@ def test_check_of_a_stage_that_has_passed_is_repeated_only_after_another_change(
     checkout.commit(CONTAINERFILE)
     assert list_due(checkout) == {"vm:node", "image"}
     Rotation(checkout.root, checkout.record, {VARIABLE: "all"}).record_stage("vm:node")
-    Rotation(checkout.root, checkout.record, {VARIABLE: "pythons"}).record_stage("tools")
+    Rotation(checkout.root, checkout.record, {VARIABLE: "bare-hosts"}).record_stage("tools")
     assert list_due(checkout) == {"image"}
     checkout.edit(MODULE)
     assert list_due(checkout) == {"vm:node", "image"}

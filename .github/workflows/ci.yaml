@@ -10,20 +10,19 @@ permissions:
 
 jobs:
   test:
-    name: ${{ matrix.target }} (Python ${{ matrix.python }})
+    name: ${{ matrix.target }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
         target: [lint, test, test-long]
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}
 
   # Real cgroups, systemd and a kubelet, in virtual machines with KVM.
@@ -40,4 +39,5 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
         with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
-      - run: .ci/run vm
+      - run: micromamba create --yes --override-channels --channel conda-forge --prefix /opt/python "python=$(cat .python-version)"
+      - run: PATH="/opt/python/bin:$PATH" .ci/run vm

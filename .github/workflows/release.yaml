@@ -29,7 +29,11 @@ jobs:
         with: {persist-credentials: false}
       - uses: azure/setup-helm@v4
         with: {version: v4.2.0}
-      - run: sudo apt-get -qq update && sudo apt-get -qq install -y buildah debhelper python3-venv
+      - uses: actions/setup-python@v5
+        with: {python-version-file: .python-version}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {init-shell: none}
+      - run: sudo apt-get -qq update && sudo apt-get -qq install -y buildah debhelper
       - run: echo "REGISTRY=${REGISTRY_HOST:?set this variable of the repository}/${GITHUB_REPOSITORY,,}" >> "$GITHUB_ENV"
       - run: make release GIT_TAG="$GITHUB_REF_NAME"
       - run: buildah login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY_HOST" <<< "$GH_TOKEN"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from release.bundle import download
 from release.lock import locked
+from release.tree import download
 from tests.e2e import packages
 from tests.systemd.cache import MMDEBSTRAP, OPTIONS, SUITE, kept, memory_directory, run
 
@@ -65,7 +65,8 @@ def base_archive() -> Path:
         directory.mkdir()
         _write_archive(directory / "image.tar", packages.BASE_IMAGE, layer, ["python3"])
 
-    return kept("base-image", (packages.BASE_IMAGE, SUITE, *OPTIONS, *OMITTED, *requirements), build) / "image.tar"
+    recipe = (packages.BASE_IMAGE, *packages.python.pins, SUITE, *OPTIONS, *OMITTED, *requirements)
+    return kept("base-image", recipe, build) / "image.tar"
 
 
 def _write_archive(path: Path, name: str, layer: bytes, command: Sequence[str]) -> Path:

@@ -7,6 +7,7 @@ The programs in the directory KUBERNETES_BIN replace those of the Kubernetes pac
 
 import contextlib
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -17,8 +18,9 @@ from pathlib import Path
 
 import pytest
 
+from release.interpreter import read_lock
 from tests import rotation
-from tests.systemd.cache import PYTHON, REPOSITORY, SUITE, cached_path, kept, run
+from tests.systemd.cache import REPOSITORY, SUITE, cached_path, kept, run
 
 CONTAINERFILE = REPOSITORY / "examples/kubernetes/Containerfile"
 BASE_IMAGE, IMAGE_PYTHON = re.search(r"^ARG BASE=(python:([\d.]+).*)$", CONTAINERFILE.read_text(), re.M).groups()
@@ -148,8 +150,8 @@ runc = PLATFORM.runc
 helm = Package("helm", "conda-forge", ("kubernetes-helm=4.2.0",), "bin")
 # Debian's build has no Kubernetes service discovery.
 prometheus = Package("prometheus", "conda-forge", ("prometheus=2.34.0",), "bin")
-python = Package("python", "conda-forge", (f"python={IMAGE_PYTHON}",), "bin")
-guest_python = Package("python", "conda-forge", (f"python={PYTHON}",), "bin")  # the virtual machines install it
+# The build that the Debian package brings, complete with venv and pip. It stands in for that of the image's base.
+python = Package("python", "conda-forge", tuple(each.specification for each in read_lock(platform.machine())), "bin")
 etcd = Package("etcd", "trixie", ("etcd-server=3.5.16",))
 cni = Package("cni", "bookworm", ("containernetworking-plugins=1.1.1",), "usr/lib/cni")
 registry = Package("registry", "bookworm", ("docker-registry=2.8.2",))

@@ -11,14 +11,15 @@ from importlib.metadata import distributions
 import pytest
 
 from pinfold import __version__
-from release.bundle import run
+from release import PYTHON
+from release.building import run
 from tests.e2e import packages
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import SECTIONS, commands
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.harness.waiting import wait_until
-from tests.systemd.cache import REPOSITORY
+from tests.systemd.cache import REPOSITORY, dependency_wheels
 
 pytestmark = [pytest.mark.real, pytest.mark.exhaustive("release"), pytest.mark.timeout(1800)]
 
@@ -111,18 +112,27 @@ def test_sbom_lists_the_libraries_of_the_debian_package(machine, clone):
     libraries = distributions(path=[str(root / "usr/lib/pinfold/site-packages")])
     packaged = {library.name.lower().replace("_", "-"): library.version for library in libraries}
     sbom = json.loads((clone / f"dist/{NAME}.cdx.json").read_text())
-    components = [sbom["metadata"]["component"], *sbom["components"]]
-    assert {component["name"]: component["version"] for component in components} == packaged
+    wheels = [sbom["metadata"]["component"], *(each for each in sbom["components"] if "pkg:pypi/" in each["purl"])]
+    assert {component["name"]: component["version"] for component in wheels} == packaged
 
 
 def test_wheel_from_the_source_archive_runs_the_demo(machine, clone, tmp_path, monkeypatch):
     """`python -m build` builds the wheel from the unpacked source archive."""
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    run(["tar", "-xf", str(next(clone.glob("dist/*-offline-*.tar.gz"))), "--strip-components=1"], tmp_path)
     venv = machine.directory / "wheel"
     run([sys.executable, "-m", "venv", str(venv)])
     wheel = f"{clone}/dist/{NAME}-py3-none-any.whl"
-    run([f"{venv}/bin/pip", "install", "--no-compile", "--no-index", "--find-links=wheels", wheel], tmp_path)
+    run(
+        [
+            f"{venv}/bin/pip",
+            "install",
+            "--no-compile",
+            "--no-index",
+            f"--find-links={dependency_wheels(PYTHON)}",
+            wheel,
+        ],
+        tmp_path,
+    )
     assert run(["git", "rev-parse", "HEAD"], clone)[:12] in run([f"{venv}/bin/pinfold", "--version"], tmp_path)
     assert "exclusive" in run([f"{venv}/bin/pinfold", "demo"], tmp_path)
 

@@ -1,6 +1,6 @@
 """Runs steps inside the virtual node and records what they observe; the tests outside check the records.
 
-Runs as root with the guest's own Python. /job has pinfold (site/, also mounted at /opt/pinfold/site),
+Runs as root with the Debian package's interpreter. /job has pinfold (site/, also mounted at /opt/pinfold/site),
 the shipped unit files (systemd/), and out/ for results.
 """
 
@@ -13,6 +13,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Any
 
@@ -148,6 +149,7 @@ def set_constant(name: str, value: float, site: Path = SITE) -> None:
     text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
     assert count == 1, f"{module} no longer defines {constant}"
     module.write_text(text)
+    Path(cache_from_source(str(module))).unlink(missing_ok=True)  # Python does not check the package's bytecode
 
 
 def allow_slow_passes(site: Path = SITE) -> None:
@@ -192,6 +194,6 @@ def install_program() -> None:
     """Install a `pinfold` command that runs the code in /job/site."""
     program = Path("/opt/pinfold/bin/pinfold")
     program.parent.mkdir(parents=True)
-    program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/bin/python3 -m pinfold "$@"\n')
+    program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/local/bin/python3 -m pinfold "$@"\n')
     program.chmod(0o755)
     Path("/usr/local/bin/pinfold").symlink_to(program)

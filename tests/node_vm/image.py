@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 
 from tests.e2e.packages import KERNEL, PLATFORM
-from tests.systemd.cache import MMDEBSTRAP, OPTIONS, SUITE, kept, run
+from tests.systemd.cache import MMDEBSTRAP, OPTIONS, SUITE, kept, packaged_python, run
 
 PACKAGES = (
     *("systemd", "systemd-sysv", "udev", "dbus", "kmod", KERNEL, "initramfs-tools"),
@@ -74,6 +74,14 @@ _SETUP = (
 )
 
 
+def _list_python_hooks() -> list[str]:
+    """Return the hooks that make the Debian package's interpreter the `python3` on PATH. Debian's stays in /usr/bin."""
+    return [
+        f'--customize-hook=cp -a {shlex.quote(str(packaged_python()))} "$1"/usr/local/lib/python',
+        '--customize-hook=ln -s /usr/local/lib/python/bin/python3 "$1"/usr/local/bin',
+    ]
+
+
 def _list_kernel_hooks(unpacked: Path) -> list[str]:
     """Return the hooks that install the unpacked kernel of another suite, whose dependencies this suite may lack."""
     (modules,) = unpacked.glob("**/lib/modules/*")
@@ -91,7 +99,7 @@ def _list_kernel_hooks(unpacked: Path) -> list[str]:
 def base_image() -> Path:
     """Return the cached directory with disk.qcow2, vmlinuz and initrd. Callers must not modify it."""
     packages = list(PACKAGES)
-    hooks = list(_SETUP)
+    hooks = [*_SETUP, *_list_python_hooks()]
     if PLATFORM.linux is not None:
         packages.remove(KERNEL)
         hooks += _list_kernel_hooks(PLATFORM.linux.install())

@@ -112,8 +112,6 @@ def read_evicted_states() -> list[str]:
 
 def allow_for_emulation() -> None:
     """Prepare the next installation of the package for slow CPUs."""
-    # The real program takes minutes here; tests/systemd runs it.
-    Path("/usr/bin/py3compile").write_text("#!/bin/sh\nexec tar -xf /job/bytecode.tar -C /\n")
     (UNITS / "pinfold.service.d").mkdir()
     (UNITS / "pinfold.service.d/emulated.conf").write_text("[Service]\nTimeoutStartSec=600\nTimeoutStopSec=5\n")
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from release.bundle import build_wheel
-from tests.e2e.packages import guest_python
+from release import PYTHON
+from release.tree import build_wheel
 from tests.node_vm.image import base_image
 from tests.node_vm.machine import EmulatorCrashError, Hardware, Machine
-from tests.systemd.cache import PYTHON, REPOSITORY, dependency_wheels, run
+from tests.systemd.cache import REPOSITORY, dependency_wheels, run
 
 Seen = Mapping[str, Any]
 TOOLS = {
@@ -33,14 +33,6 @@ def list_missing_prerequisites() -> str:
     return absent or ("" if os.geteuid() == 0 else "root, to make a root file system")
 
 
-def compile_for_guest(directory: Path, path_in_guest: str) -> None:
-    """Write the bytecode for the guest's Python, which is older than ours.
-
-    The agent's sandbox cannot write bytecode. Without it, each start of an emulated agent compiles for minutes.
-    """
-    run([str(guest_python.install() / "python3"), "-m", "compileall", "-q", "-d", path_in_guest, str(directory)])
-
-
 def build_job(directory: Path, checks: Iterable[str]) -> Path:
     """Return a new directory with the installed wheel, the shipped unit files and the guest's scripts.
 
@@ -51,9 +43,10 @@ def build_job(directory: Path, checks: Iterable[str]) -> Path:
     (directory / "wheel").mkdir()
     wheel = build_wheel(directory / "wheel")
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"]
-    install += ["--no-index", f"--find-links={dependency_wheels()}"]
-    run([*install, f"--python-version={PYTHON}", f"--target={job / 'site'}", str(wheel)])
-    compile_for_guest(job / "site", "/opt/pinfold/site")
+    install += ["--no-index", f"--find-links={dependency_wheels(PYTHON)}"]
+    run([*install, f"--target={job / 'site'}", str(wheel)])
+    # The agent's sandbox cannot write bytecode. Without it, each start of an emulated agent compiles for minutes.
+    run([sys.executable, "-m", "compileall", "-q", "-j0", "-d", "/opt/pinfold/site", str(job / "site")])
     for name in ("systemd", "tests/node_vm", "tests/programs", "tests/twin"):
         shutil.copytree(REPOSITORY / name, job / name)
     shutil.copy(REPOSITORY / "tests/harness/waiting.py", job / "tests/harness")

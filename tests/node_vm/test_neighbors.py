@@ -24,8 +24,8 @@ CHANGES += ("without_agent", "removed")
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("neighbors")
-    package, _, bytecode = repack(make(tmp_path_factory.mktemp("dist")), directory)
-    return run_scenario("inside_neighbors", pinfold_job, directory, [package, bytecode], boots=("", "", ""))
+    package, _ = repack(make(tmp_path_factory.mktemp("dist")), directory)
+    return run_scenario("inside_neighbors", pinfold_job, directory, [package], boots=("", "", ""))
 
 
 def keeps_requests(everything: Seen) -> bool:

@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from release.bundle import BuildError, download, make, pack, requirements
+from release.building import BuildError
+from release.bundle import make, pack
+from release.tree import download, requirements
 
 
 def tree(root: Path, mode: int, when: int) -> Path:
-    (root / "wheels").mkdir(parents=True)
-    for name in ("install.sh", "wheels/b.whl", "wheels/a.whl"):
+    (root / "bin").mkdir(parents=True)
+    for name in ("install.sh", "bin/python3", "BUNDLE.txt"):
         (root / name).write_text(name)
         (root / name).chmod(mode)
         os.utime(root / name, (when, when))
@@ -29,9 +31,12 @@ def test_archive_has_normalized_file_modes_and_owners(tmp_path: Path) -> None:
     pack(tree(tmp_path / "pinfold", 0o600, 0), tmp_path / "archive.tar.gz")
     with tarfile.open(tmp_path / "archive.tar.gz") as archive:
         members = archive.getmembers()
-    assert {each.name for each in members if each.isfile() and each.mode & 0o111} == {"pinfold/install.sh"}
+    assert {each.name for each in members if each.isfile() and each.mode & 0o111} == {
+        "pinfold/install.sh",
+        "pinfold/bin/python3",
+    }
     assert {each.name for each in members} == {
-        *("pinfold", "pinfold/install.sh", "pinfold/wheels", "pinfold/wheels/a.whl", "pinfold/wheels/b.whl"),
+        *("pinfold", "pinfold/install.sh", "pinfold/bin", "pinfold/bin/python3", "pinfold/BUNDLE.txt"),
     }
     assert {(each.uid, each.gid) for each in members} == {(0, 0)}
 
@@ -39,7 +44,7 @@ def test_archive_has_normalized_file_modes_and_owners(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_build_error_contains_the_command_output(tmp_path: Path) -> None:
     with pytest.raises(BuildError, match="no-such-wheel"):
-        download(["./no-such-wheel.whl"], tmp_path, "3.11", "x86_64")
+        download(["./no-such-wheel.whl"], tmp_path, "3.15", "x86_64")
 
 
 def test_bundle_includes_every_runtime_dependency() -> None:
@@ -47,20 +52,14 @@ def test_bundle_includes_every_runtime_dependency() -> None:
 
 
 @pytest.mark.parametrize(
-    ("python", "machine", "output", "message"),
+    ("machine", "output", "message"),
     [
-        ("3.10", "x86_64", "dist", "--python 3.10: must be 3.11 or later"),
-        ("3.9", "x86_64", "dist", "--python 3.9: must be 3.11 or later"),
-        ("3.12.3", "x86_64", "dist", "without a patch version"),
-        ("python3.12", "x86_64", "dist", "--python python3.12"),
-        ("3.12", "arm64", "dist", "uname -m prints, aarch64"),
-        ("3.12", "x86_64", "file/dist", "file is not a writable directory"),
+        ("arm64", "dist", "--machine arm64: use x86_64 or aarch64"),
+        ("x86_64", "file/dist", "file is not a writable directory"),
     ],
 )
-def test_unusable_target_is_rejected_before_the_build(
-    tmp_path: Path, python: str, machine: str, output: str, message: str
-) -> None:
+def test_unusable_target_is_rejected_before_the_build(tmp_path: Path, machine: str, output: str, message: str) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(BuildError, match=message):
-        make(tmp_path / output, python, machine)
+        make(tmp_path / output, machine)
     assert [path.name for path in tmp_path.iterdir()] == ["file"]

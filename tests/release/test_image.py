@@ -1,6 +1,5 @@
 """The container image builds from the checkout, on a base image assembled from Debian packages, and runs."""
 
-import platform
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -9,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from pinfold import __version__
-from release.bundle import download
 from release.lock import locked
-from tests.systemd.cache import memory_directory, root_file_system
+from tests.e2e.images import base_archive
+from tests.systemd.cache import memory_directory
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
@@ -53,18 +52,10 @@ def test_the_containerfile_builds_from_a_clone_and_the_image_runs(folder: Path) 
         if shutil.which(tool) is None:
             pytest.skip(f"{tool} is not installed: apt-get install {tool}")
     buildah = Buildah(folder)
-    container = buildah("from", "scratch")
-    buildah("add", container, root_file_system(), "/")
-    buildah("commit", container, "localhost/base:1")
-    version = "import sys; print('%d.%d' % sys.version_info[:2])"
-    python = buildah.run("localhost/base:1", "python3", "-c", version)
-    wheels, settings = folder / "wheels", folder / "pip.conf"
-    download(list(locked("runtime", "build").values()), wheels, python, platform.machine())
-    settings.write_text("[global]\nno-index = true\nfind-links = /wheels\n")
+    buildah("pull", f"docker-archive:{base_archive()}")
     buildah(
         "build",
-        *("--isolation", "chroot", "--build-arg", "BASE=localhost/base:1", "--pull-never"),
-        *("--volume", f"{wheels}:/wheels:ro", "--volume", f"{settings}:/etc/pip.conf:ro"),
+        *("--isolation", "chroot", "--pull-never"),
         *("--file", ROOT / "examples/kubernetes/Containerfile", "--tag", "localhost/pinfold:test", ROOT),
     )
     assert buildah.run("localhost/pinfold:test", "pinfold", "--version").startswith(f"pinfold {__version__}")

@@ -6,7 +6,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from release.lock import CHECKOUT, LOCK, declared, locked
+from release.building import CHECKOUT
+from release.lock import LOCK, declared, locked
 from tests.e2e.packages import IMAGE_PYTHON
 
 SECTIONS = list(declared())

@@ -10,8 +10,7 @@ import tarfile
 import pytest
 
 from pinfold import __version__
-from release.bundle import run
-from release.lock import CHECKOUT
+from release.building import CHECKOUT, run
 from release.versions import UNRELEASED, find_mismatches
 from tests.e2e import packages
 

@@ -1,4 +1,4 @@
-"""Builds the root file system and wheels for tests that boot a system, and caches them outside the repository.
+"""Builds the root file system, the interpreter and wheels for tests that boot a system, and caches them outside the repository.
 
 Each cache directory is named after its build recipe, so a changed recipe causes a new build. The cache can be deleted at any
 time; it is then rebuilt.
@@ -17,13 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from release.bundle import PLATFORMS, download, requirements
+from release import interpreter
+from release.tree import PLATFORMS, compile_bytecode, download, requirements
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 BUILD_SECONDS = 900.0  # on a busy machine with a slow mirror
-# The default has systemd 252 and Python 3.11, the oldest that docs/guides/systemd.md promises.
+# The default has systemd 252, the oldest that docs/guides/systemd.md promises.
 SUITE = os.environ.get("PINFOLD_TEST_SUITE", "bookworm")
-PYTHON = {"bookworm": "3.11", "trixie": "3.13"}[SUITE]
+DEBIAN_PYTHON = {"bookworm": "3.11", "trixie": "3.13"}[SUITE]  # it runs workloads and earlier releases
+BARE_PACKAGES = ("systemd", "systemd-sysv", "ca-certificates")
 PACKAGES = ("systemd", "systemd-sysv", "python3", "python3-venv", "curl")
 # A killed build must leave no mounts: it binds the host's /dev/shm, which the next build would empty.
 MMDEBSTRAP = ("unshare", "--mount", "mmdebstrap")
@@ -40,9 +42,9 @@ def cache_directory() -> Path:
     return (Path(base) if base else Path.home() / ".cache") / "pinfold-tests"
 
 
-def root_file_system() -> Path:
-    """Return a cached Debian root file system of SUITE with PACKAGES installed. Callers must not modify it."""
-    recipe = (*OPTIONS, f"--include={','.join(PACKAGES)}", SUITE)
+def root_file_system(suite: str = SUITE, packages: tuple[str, ...] = PACKAGES) -> Path:
+    """Return a cached Debian root file system with these packages installed. Callers must not modify it."""
+    recipe = (*OPTIONS, f"--include={','.join(packages)}", suite)
 
     def build(directory: Path) -> None:
         run([*MMDEBSTRAP, *recipe, str(directory)])
@@ -50,14 +52,26 @@ def root_file_system() -> Path:
     return kept("rootfs", recipe, build)
 
 
-def dependency_wheels() -> Path:
-    """Return a directory with the wheels of pinfold's dependencies on SUITE, for `pip --find-links`."""
+def packaged_python() -> Path:
+    """Return the prefix of the interpreter that the Debian package and the bundle bring, without site-packages."""
+    machine = platform.machine()
+    recipe = (machine, interpreter.LOCK.read_text(), Path(interpreter.__file__).read_text())
+
+    def build(directory: Path) -> None:
+        interpreter.install(directory, machine)
+        compile_bytecode(directory)
+
+    return kept("interpreter", recipe, build)
+
+
+def dependency_wheels(python: str) -> Path:
+    """Return a directory with the wheels of pinfold's dependencies for a version of Python, for `pip --find-links`."""
     wanted, machine = requirements(), platform.machine()
-    recipe = (PYTHON, machine, *PLATFORMS, *wanted)
+    recipe = (python, machine, *PLATFORMS, *wanted)
 
     def build(directory: Path) -> None:
         directory.mkdir()
-        download(wanted, directory, PYTHON, machine)
+        download(wanted, directory, python, machine)
 
     return kept("wheels", recipe, build)
 

@@ -12,6 +12,8 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from tests.systemd.cache import packaged_python
+
 CGROUPS = Path("/sys/fs/cgroup")
 BOOT_SECONDS = 900.0  # everything in it, beside two other containers and a virtual machine on two slow cores
 _UNIT = """\
@@ -19,7 +21,7 @@ _UNIT = """\
 Description=The checks of this container
 [Service]
 Type=exec
-ExecStart=/usr/bin/python3 -u /job/inside.py
+ExecStart=/python/bin/python3 -u /job/inside.py
 ExecStopPost=/bin/systemctl --no-block poweroff
 StandardOutput=append:/out/log
 StandardError=append:/out/log
@@ -30,6 +32,8 @@ def boot(
     root: Path, job: Path, out: Path, binds: Mapping[str, Path], group: str, *, disk: Mapping[str, Path] | None = None
 ) -> None:
     """Boot `root` with `job` mounted at /job, run /job/inside.py until it exits, and power off.
+
+    The script runs on the interpreter of the Debian package, which is mounted at /python.
 
     binds: host directories to mount read-only, by their path in the container.
     group: all cgroups with this name are removed afterwards, and their processes are killed.
@@ -42,6 +46,7 @@ def boot(
     units = "/etc/systemd/system"
     shown = {
         "/job": job,
+        "/python": packaged_python(),
         f"{units}/checks.service": job / "checks.service",
         f"{units}/{wanted.name}": wanted,
         **binds,

@@ -1,6 +1,6 @@
 """Follows the installation guides inside the booted container, exercises the service, and records the results.
 
-The assertions are in test_service.py. This script runs as root with the container's Python, so it can use only the
+The assertions are in test_service.py. This script runs as root with an interpreter that has no libraries, so it can use only the
 standard library.
 
 Reads /job/install.json: {"parent": cgroup name, "sections": {heading: [block of commands, ...]}, "earlier": [block of

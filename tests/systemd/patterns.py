@@ -82,7 +82,7 @@ def upgraded():
     remove_guards(list_guards(UNITS))
     systemctl("daemon-reload")
     seen = {"guard before": systemctl("show", "-PRefuseManualStop", BOX).stdout}
-    seen["said"] = run("python3", "-m", "pinfold.tools.installation.guards").stdout
+    seen["said"] = run(host.PINFOLD[0], "-m", "pinfold.tools.installation.guards").stdout
     systemctl("daemon-reload")
     return seen | use_patterns()
 

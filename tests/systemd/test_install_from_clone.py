@@ -1,6 +1,6 @@
 """Runs the parts of the installation guide that start in a clone: a trial agent and the offline bundle.
 
-The bundle is installed on a minimal Debian 12 that has Python but no network.
+The bundle is installed on a minimal Debian 12 that has neither Python nor a network.
 """
 
 import os
@@ -16,7 +16,7 @@ import pytest
 from pinfold import __version__
 from tests.harness.agents import PATIENCE_SECONDS
 from tests.harness.waiting import wait_until
-from tests.systemd.cache import PYTHON, root_file_system
+from tests.systemd.cache import BARE_PACKAGES, root_file_system
 from tests.systemd.clone import run_in_clone, shell
 from tests.systemd.container import run_in
 from tests.systemd.document import GUIDES, bash_blocks, sections
@@ -31,7 +31,6 @@ BUILD_BUNDLE, INSTALL_BUNDLE = bash_blocks("systemd.md", "Install the offline bu
 UNINSTALL = bash_blocks("upgrade.md", "Remove the systemd service")[0]
 INSTALLED = f"""
 cd /tmp && cp /bundle/pinfold-*-offline-* .
-rm -r /usr/lib/python3*/ensurepip || true  # as if python3-venv were not installed
 list() {{ find /etc /opt /run /usr/local /var/lib -xdev | grep -Ev '^/etc/(group-|gshadow-|.pwd.lock)|^/run/systemd' | sort; }}
 list > before
 {INSTALL_BUNDLE}
@@ -56,9 +55,18 @@ echo 'enforcement: {{parent: unused}}' > /etc/pinfold/config.yaml
 list | diff before -
 test -z "$(getent group pinfold)"
 """
+ELSEWHERE = """
+cd /tmp && tar xf /bundle/pinfold-*.tar.gz && umask 077
+./pinfold-*/install.sh --prefix /srv/pinfold
+rm -r pinfold-*
+setpriv --reuid=nobody --regid=nogroup --clear-groups pinfold explain --sample --help > /dev/null
+/srv/pinfold/bin/python -c 'import ssl; print(*ssl.get_default_verify_paths()[3::2])'
+pinfold uninstall --apply --purge
+test ! -e /srv/pinfold
+"""
 DAMAGED = """
 cd /tmp && tar xf /bundle/pinfold-*.tar.gz && cd pinfold-*
-echo >> wheels/$(ls wheels | head -n 1)
+echo >> pinfold/lib/libz.so.1
 code=0; ./install.sh || code=$?
 echo exit $code
 test ! -e /opt/pinfold
@@ -73,7 +81,6 @@ code=0; ./install.sh {options} || code=$?
 echo exit $code
 list | diff ../before -
 """
-OLD_GLIBC = f"echo 'def manylinux_compatible(*tag): return False' > /usr/lib/python{PYTHON}/_manylinux.py"  # PEP 600
 
 
 @pytest.fixture(scope="module")
@@ -81,12 +88,14 @@ def bundle(clone: Path) -> Path:
     for tool, package in (("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")):
         if shutil.which(tool) is None:
             pytest.skip(f"needs {tool}: apt-get install {package}")
-    run_in_clone(BUILD_BUNDLE.replace("x86_64", platform.machine()).replace("3.12", PYTHON), clone)
+    run_in_clone(BUILD_BUNDLE.replace("x86_64", platform.machine()), clone)
     return clone / "dist"
 
 
 def inside(script: str, bundle: Path) -> subprocess.CompletedProcess[str]:
-    return run_in(root_file_system(), script, {"/bundle": bundle}, f"pinfold-bundle-{os.getpid()}")
+    return run_in(
+        root_file_system(packages=BARE_PACKAGES), script, {"/bundle": bundle}, f"pinfold-bundle-{os.getpid()}"
+    )
 
 
 def test_documented_trial_steps_run_a_command_on_an_exclusive_cpu(clone: Path) -> None:
@@ -121,6 +130,12 @@ def test_bundle_installs_upgrades_and_uninstalls_without_network(bundle: Path) -
     assert "changes planned; nothing was changed" in done.stdout
 
 
+def test_bundle_in_another_directory_is_usable_by_everyone_and_finds_the_cas_of_the_host(bundle: Path) -> None:
+    done = inside(ELSEWHERE, bundle)
+    assert done.returncode == 0, done.stdout
+    assert "/etc/ssl/cert.pem /etc/ssl/certs\n" in done.stdout
+
+
 def test_a_damaged_bundle_installs_nothing(bundle: Path) -> None:
     done = inside(DAMAGED, bundle)
     assert done.returncode == 0, done.stdout
@@ -133,14 +148,13 @@ def test_a_damaged_bundle_installs_nothing(bundle: Path) -> None:
     [
         ("fake systemd-sysusers 'systemd 249 (249.11-0ubuntu3)'", "", "systemd 252 or later, but this host has 249"),
         ("fake uname s390x", "", "build one with --machine s390x"),
-        (f"fake python{PYTHON} 3.10", "", "is 3.10"),
-        (OLD_GLIBC, "", "the wheels do not fit this host"),
-        ("mkdir -p /opt/pinfold/bin; ln -s /gone /opt/pinfold/bin/python", "", "an environment for another Python"),
+        ("rm /usr/lib/*/libstdc++.so*", "", "the bundle does not run on this host"),
+        ("mkdir -p /opt/pinfold/lib", "", "/opt/pinfold has other software"),
         ("mount -t tmpfs -o ro tmpfs /usr/local", "", "/usr/local is not a writable directory"),
         ("", "--prefix '/opt/a b'", "must not contain spaces"),
         ("", "--prefix '/opt/a#b'", "must not contain #"),
     ],
-    ids=["systemd", "architecture", "Python", "glibc", "other environment", "read-only", "space", "number sign"],
+    ids=["systemd", "architecture", "library", "other software", "read-only", "space", "number sign"],
 )
 def test_installer_changes_nothing_on_an_unsuitable_host(
     bundle: Path, preparation: str, options: str, message: str

@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 
 from pinfold import __version__
-from release.bundle import build_wheel
+from release.tree import build_wheel
 from tests.release.earlier import extract_release
-from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system
+from tests.systemd.cache import DEBIAN_PYTHON, REPOSITORY, dependency_wheels, root_file_system
 from tests.systemd.container import boot
 from tests.systemd.document import blocks, guide_path, matches, select
 from tests.systemd.guide_sections import HEADINGS
@@ -52,7 +52,7 @@ OPEN = {
     "UMask": "cgroups are for monitoring to read",
     "PrivateDevices": "the agent must start on a full disk",
     "DeviceAllow": "what DevicePolicy=closed leaves: null, zero, random and the like",
-    "RootDirectoryOrRootImage": "the agent is a Python of the host's",
+    "RootDirectoryOrRootImage": "the agent manages the host's files",
 }
 
 
@@ -60,7 +60,7 @@ OPEN = {
 def everything(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     """The results of the scenario, by step."""
     _skip_without_prerequisites()
-    root, wheels = root_file_system(), dependency_wheels()
+    root, wheels = root_file_system(), dependency_wheels(DEBIAN_PYTHON)
     directory = tmp_path_factory.mktemp("systemd")
     job, out, dist = (directory / name for name in ("job", "out", "dist"))
     for made in (job, out, dist):

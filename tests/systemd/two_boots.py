@@ -2,9 +2,7 @@
 
 import json
 import os
-import platform
 import shutil
-import sys
 import sysconfig
 from pathlib import Path
 
@@ -40,28 +38,21 @@ def run_two_boots(module, files, tmp_path_factory):
     return run_boots(module, job, 2, tmp_path_factory)
 
 
-def run_boots(module, job, count, tmp_path_factory):
-    """Boot `count` times with this directory as /job, and return the results of the module's `BOOTS`, by step."""
+def run_boots(module, job, count, tmp_path_factory, binds=None):
+    """Boot `count` times with this directory as /job, and return the results of the module's `BOOTS`, by step.
+
+    binds: more directories to mount, by their path in the container.
+    """
     if os.geteuid() != 0 or not all(map(shutil.which, ("systemd-nspawn", "mmdebstrap"))):
         pytest.skip("needs root, systemd-nspawn and mmdebstrap")
     out = tmp_path_factory.mktemp("out")
     (job / "inside.py").write_text(PROGRAM.format(module=module))
-    binds = {"/source": cache.REPOSITORY, "/packages": _find_packages(tmp_path_factory)}
+    binds = {"/source": cache.REPOSITORY, "/packages": Path(sysconfig.get_path("purelib")), **(binds or {})}
     disk = {path: tmp_path_factory.mktemp("disk") for path in DISK}
     for _ in range(count):
         container.boot(cache.root_file_system(), job, out, binds, f"pinfold-boots-{os.getpid()}", disk=disk)
     assert (out / "results.json").exists(), (out / "log").read_text()
     return json.loads((out / "results.json").read_text())
-
-
-def _find_packages(tmp_path_factory):
-    """Return a directory with pinfold's dependencies for the container's Python."""
-    if platform.python_version().startswith(f"{cache.PYTHON}."):
-        return Path(sysconfig.get_path("purelib"))
-    target = tmp_path_factory.mktemp("packages")
-    install = [sys.executable, "-m", "pip", "install", "--no-index", "--no-deps", f"--python-version={cache.PYTHON}"]
-    cache.run([*install, f"--target={target}", *map(str, cache.dependency_wheels().glob("*.whl"))])
-    return target
 
 
 def step(results, name):

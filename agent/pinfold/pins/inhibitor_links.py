@@ -5,7 +5,8 @@ installed `pinfold/__init__.py`. The path stops existing, and so the service can
 remove it: when the state directory or the program is deleted.
 
 An upgrade must keep the anchor's target, or every evicted service could start. Stored links can also lead to
-`agent/node/state/holds.py` until an agent has converted them, so debian/rules and release/install.sh keep that path too.
+`agent/node/state/holds.py`, or through `lib/python3.11` and its siblings, until an agent has converted them. release/tree.py
+therefore keeps those paths too.
 
 The assertion has no effect while systemd cannot see the state directory or the program, as in the agent's private /tmp or on a
 file system that is not mounted yet. The agent then stops the service again, and lists a problem. If `state.directory` changes,
@@ -19,7 +20,8 @@ from pathlib import Path
 from pinfold.checkpoints import file_names
 from pinfold.checkpoints.files import FileOps, sync_directory
 
-_PROGRAM = Path(__file__).absolute().parents[1] / "__init__.py"
+# In the package and the bundle, the resolved path names no version of Python.
+_PROGRAM = Path(__file__).resolve().parents[1] / "__init__.py"
 
 
 def inhibitor_path(state_directory: Path, uid: str) -> Path:

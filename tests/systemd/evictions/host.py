@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import time
 import traceback
 from contextlib import suppress
@@ -17,7 +18,7 @@ from pinfold.model.quantity import Quantity
 
 UNITS, MANIFESTS, RUNS = Path("/etc/systemd/system"), Path("/etc/pinfold/manifests"), Path("/out/runs")
 SOURCE = Path(__file__).resolve().parents[3]
-PINFOLD = ("/usr/bin/python3", "-P", str(Path(__file__).with_name("launcher.py")))
+PINFOLD = (sys.executable, "-P", str(Path(__file__).with_name("launcher.py")))
 # Each start of a service adds a line to its file in RUNS.
 DAEMON = f"ExecStart=/bin/sh -c 'echo >> {RUNS}/%n; exec sleep infinity'"
 JOB = f"Type=oneshot\nExecStart=/bin/sh -c 'echo >> {RUNS}/%n'"
@@ -64,7 +65,7 @@ def write_queue(name, quota):
     return f"/etc/pinfold/{name}.json"
 
 
-def install():
+def configure():
     MANIFESTS.mkdir()
     RUNS.mkdir()
     machine = Path("/etc/pinfold/machine")
@@ -81,6 +82,10 @@ def install():
         "queues": {"enabled": True, "objects": objects, "reclaim": True, "settleSeconds": 0},
     }
     Path("/etc/pinfold/config.yaml").write_text(json.dumps(config))
+
+
+def install():
+    configure()
     shipped = (SOURCE / "systemd/pinfold.service").read_text().replace("Group=pinfold", "")
     (UNITS / "pinfold.service").write_text(shipped.replace("/opt/pinfold/bin/pinfold", " ".join(PINFOLD)))
     (UNITS / "pinfold.service.d").mkdir(exist_ok=True)

@@ -23,6 +23,7 @@ from pinfold.config.resolve.kubelet.policy import detect_kubelet_policy
 from pinfold.errors import AgentError
 from pinfold.startup.foreign_state import is_state_foreign
 from pinfold.tools.installation.affinities import preserving_affinities
+from pinfold.tools.installation.environment import COMMAND_LINK, COPIES, find_environment
 from pinfold.tools.installation.first_config import adapt_example
 from pinfold.tools.installation.guards import add_guards
 from pinfold.tools.installation.host import (
@@ -36,7 +37,6 @@ from pinfold.tools.installation.host import (
 )
 from pinfold.tools.installation.pins import add_inhibitor_checks
 from pinfold.tools.installation.settings import find_config_file, read_config
-from pinfold.tools.installation.virtual_environment import COMMAND_LINK, COPIES, find_environment
 
 _EXAMPLE = "/usr/share/pinfold/config.yaml"
 _POLICY_KEYS = re.compile(r"^(?=(cpuManagerPolicy|reservedSystemCPUs|topologyManagerPolicy):)", re.MULTILINE)

@@ -46,6 +46,7 @@ from pinfold.support.file_types import is_dir
 from pinfold.tools.installation import pins
 from pinfold.tools.installation.affinities import preserving_affinities, read_command_affinities
 from pinfold.tools.installation.controllers import release_controllers
+from pinfold.tools.installation.environment import COPIES, find_environment
 from pinfold.tools.installation.guards import lift_guards
 from pinfold.tools.installation.host import (
     BOOT_UNIT,
@@ -60,7 +61,6 @@ from pinfold.tools.installation.host import (
     deletions,
 )
 from pinfold.tools.installation.unpin import unpin_cgroups
-from pinfold.tools.installation.virtual_environment import COPIES, find_environment
 
 _STOP_SECONDS = 15.0  # as TimeoutStopSec= in the unit
 _SYSTEMD_SECONDS = 90.0

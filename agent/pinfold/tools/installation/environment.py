@@ -1,12 +1,12 @@
-"""An installation in a virtual environment, made by the offline bundle or by hand.
+"""An installation outside the Debian package: the offline bundle, or a virtual environment.
 
 A file is deleted only if it is a link into the environment, an unchanged copy of one of its files, or listed by one of
-pinfold's own Python distributions.
+pinfold's own Python distributions. In the bundle, pinfold's list has every file, also those of Python.
 """
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -59,7 +59,7 @@ _VENV_FILES = (
     "bin/[Aa]ctivate.*",
 )
 _VENV_DIRECTORIES = ("include/python3*", "include", "lib/python3*/site-packages")
-# An upgrade takes these out of pip's list of files. See `pinfold.pins.inhibitor_links`.
+# An upgrade with pip takes these out of pip's list of files. See `pinfold.pins.inhibitor_links`.
 _LINK_TARGETS = ("pinfold/__init__.py", "agent/node/state/holds.py")
 _VENV_DISTRIBUTIONS = ("pip", "setuptools")
 _ONLY_WITH_THE_PACKAGE = f"""\
@@ -71,7 +71,7 @@ ConditionFileIsExecutable={PACKAGED_PROGRAM}
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """A virtual environment with pinfold, in the host's directory `prefix`."""
+    """A bundle or a virtual environment with pinfold, in the host's directory `prefix`."""
 
     host: Host
     prefix: str
@@ -133,35 +133,59 @@ class Environment:
                 yield from deletions([link], prune)
 
     def _delete_environment(self) -> None:
-        """Delete pinfold, and also its dependencies and the environment itself unless other programs are installed in it."""
-        top = self.host.path(self.prefix)
-        sites = [str(path) for path in top.glob("lib/python3*/site-packages")]
-        installed = {_normalize(each.metadata["Name"] or ""): each for each in distributions(path=sites)}
-        is_shared = bool(installed.keys() - {*_find_dependencies("pinfold", installed), *_VENV_DISTRIBUTIONS})
-        files = {
-            Path(os.path.normpath(str(each.locate_file(file))))
-            for name, each in installed.items()
-            if name == "pinfold" or not is_shared
-            for file in each.files or ()
-        }
-        files |= {Path(site, name) for site in sites for name in _LINK_TARGETS}
-        files |= {*path.parent.glob(f"__pycache__/{path.stem}.*.pyc") for path in files}
-        directories = set()
-        if not is_shared:
-            files |= {*top.glob(pattern) for pattern in _VENV_FILES}
-            directories = {*top.glob(pattern) for pattern in _VENV_DIRECTORIES}
-        for path in files - ({self.program} if self.is_taken_over else set()):
-            if path.is_relative_to(top):
-                path.unlink(missing_ok=True)
-        directories |= {*path.parents for path in files | directories}
-        for directory in sorted(directories, reverse=True):
-            if directory.is_relative_to(top):
-                with suppress(OSError):  # it has other files
-                    directory.rmdir()
+        top = self.host.path(self.prefix).resolve()
+        kept = {top / "bin/pinfold"} if self.is_taken_over else set()
+        delete_files(top, list_contents(top).files - kept)
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """What an environment contains.
+
+    files: those of pinfold, and also those of its dependencies and of the environment unless it has other programs.
+    other_programs: the names of the Python distributions that pinfold does not need.
+    """
+
+    files: set[Path]
+    other_programs: set[str]
+
+
+def is_environment(top: Path) -> bool:
+    """Return whether a directory is a virtual environment, or has the tree of the offline bundle."""
+    return (top / "pyvenv.cfg").is_file() or (top / "site-packages").is_dir()
+
+
+def list_contents(top: Path) -> Contents:
+    """Return the contents of the environment in `top`, a path without links."""
+    sites = {str(path.resolve()) for path in top.glob("lib/python3*/site-packages")}
+    installed = [(_normalize(each.metadata.get("Name", "")), each) for each in distributions(path=sorted(sites))]
+    names = {name for name, _ in installed}
+    others = names - {*_find_dependencies("pinfold", dict(installed)), *_VENV_DISTRIBUTIONS}
+    files = {Path(site, name) for site in sites for name in _LINK_TARGETS}
+    for name, each in installed:
+        if name == "pinfold" or not others:
+            files |= {Path(os.path.normpath(str(file.locate()))) for file in each.files or ()}
+    files |= {*path.parent.glob(f"__pycache__/{path.stem}.*.pyc") for path in files if path.suffix == ".py"}
+    if not others:
+        files |= {*top.glob(pattern) for pattern in _VENV_FILES}
+    return Contents(files, others)
+
+
+def delete_files(top: Path, files: Set[Path]) -> None:
+    """Delete those of these files that are below `top`, and the directories that are then empty. Raises OSError."""
+    for path in files:
+        if path.is_relative_to(top):
+            path.unlink(missing_ok=True)
+    directories = set() if (top / "pyvenv.cfg").exists() else {*top.glob(pattern) for pattern in _VENV_DIRECTORIES}
+    directories |= {*path.parents for path in (*files, *directories)}
+    for directory in sorted(directories, reverse=True):
+        if directory.is_relative_to(top):
+            with suppress(OSError):  # it has other files
+                directory.rmdir()
 
 
 def find_environment(host: Host) -> Environment | None:
-    """Return the virtual environment that pinfold is installed in, if there is one.
+    """Return the environment that pinfold is installed in, if there is one.
 
     A link in /usr/local/bin is not enough, because it may lead to a developer's environment.
     """
@@ -169,7 +193,7 @@ def find_environment(host: Host) -> Environment | None:
     linked = Environment(host, read_link(host.path(COMMAND_LINK)).removesuffix("/bin/pinfold"))
     for prefix in (*started, *([linked.prefix] if linked.is_taken_over else []), DEFAULT_PREFIX):
         found = Environment(host, prefix)
-        if (host.path(prefix) / "pyvenv.cfg").is_file() and os.path.lexists(found.program):
+        if is_environment(host.path(prefix)) and os.path.lexists(found.program):
             return found
     return None
 

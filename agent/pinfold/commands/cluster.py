@@ -13,7 +13,6 @@ from pathlib import Path
 
 import click
 
-from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, read_manifest_files
 from pinfold.errors import AgentError, BadInputError
 from pinfold.occupancy.cluster.nodes import (
     Fleet,
@@ -21,16 +20,17 @@ from pinfold.occupancy.cluster.nodes import (
     has_startup_taint,
     with_startup_taint,
 )
-from pinfold.parts.queues.formats.queue_objects import decode_node
-from pinfold.pods.formats.workloads.pod_templates import DecodedTemplateFile
 from pinfold.support.output import print_line
 from pinfold.support.parsing.go_durations import duration
 from pinfold.support.progress import report_progress
 from pinfold.tools.kubectl.client import NODES, PODS, Kubectl, Selection
-from pinfold.tools.kubectl.fleet import fetch_fleet
-from pinfold.tools.kubectl.printer import Printer
-from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
-from pinfold.tools.kubectl.rules.output import (
+lazy from pinfold.commands.common.pod_arguments import MAX_FILE_BYTES, read_manifest_files
+lazy from pinfold.parts.queues.formats.queue_objects import decode_node
+lazy from pinfold.pods.formats.workloads.pod_templates import DecodedTemplateFile
+lazy from pinfold.tools.kubectl.fleet import fetch_fleet
+lazy from pinfold.tools.kubectl.printer import Printer
+lazy from pinfold.tools.kubectl.rules.fit import evaluate_workload_fit
+lazy from pinfold.tools.kubectl.rules.output import (
     NODE_COLUMNS_WIDE,
     POD_COLUMNS_WIDE,
     build_fit_output,
@@ -38,9 +38,9 @@ from pinfold.tools.kubectl.rules.output import (
     build_pod_output,
     format_fit_summary,
 )
-from pinfold.tools.kubectl.rules.pods import decode_fleet_pod, read_node_name
-from pinfold.tools.kubectl.rules.workloads import Workload, WorkloadError, decode_workloads
-from pinfold.tools.kubectl.waiting import PodWaiter
+lazy from pinfold.tools.kubectl.rules.pods import decode_fleet_pod, read_node_name
+lazy from pinfold.tools.kubectl.rules.workloads import Workload, WorkloadError, decode_workloads
+lazy from pinfold.tools.kubectl.waiting import PodWaiter
 
 _MAX_HELD_PODS = 2000  # undecoded, while the data of their nodes is read; more pods are taken to run on all nodes
 _POD_KINDS = ("pod", "pods", "po")
@@ -174,7 +174,7 @@ def run_wait(session: Session, names: tuple[str, ...], selector: str, resource: 
     obstacles = PodWaiter(
         kubectl=session.kubectl,
         namespace=namespace,
-        names=names,
+        names=frozenset(names),
         selector=selector,
         needs_cpus=resource == "cpus",
         deadline=deadline,
@@ -183,8 +183,8 @@ def run_wait(session: Session, names: tuple[str, ...], selector: str, resource: 
     if not obstacles:
         raise NotFoundError(f"no unfinished pod matches {selector} in namespace {namespace}")
     failures = []
-    for name, obstacle in obstacles.items():
-        if obstacle is None:
+    for name in names or obstacles:
+        if (obstacle := obstacles[name]) is None:
             print_line(f"pod/{name} pinned")
         else:
             failures.append(f"pod {namespace}/{name} is not pinned at its requested size: {obstacle.reason}")

@@ -1,5 +1,6 @@
 """The parts of the occupancy report that the pod sources and the reconciliation supply, and the names of its annotations."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -48,6 +49,16 @@ class BoundPod(NamedTuple):
     phase: str  # status.phase: Pending, Running, Succeeded or Failed
 
 
+@dataclass(frozen=True, slots=True)
+class CheckedPod:
+    """What the verdicts on a Kubernetes pod apply to. They say nothing about a later spec, or a restarted container."""
+
+    generation: int  # the spec's, if the kubelet had applied that before the cgroups were read; otherwise lower
+    container_ids: Mapping[str, str]  # by name
+
+
 STATUS_ANNOTATION = "pinfold.dev/status"  # set on pods and on NodeResourceTopology objects
 NOT_PINNED_ANNOTATION = "pinfold.dev/not-pinned"  # set on pods with `reports.kubernetes.unplacedAnnotations`
 SHORTAGE_ANNOTATION = "pinfold.dev/shortage"  # likewise
+ADMISSION = "pinfold.dev/admission"  # set on NodeResourceTopology objects
+ALLOCATION_DETAILS = "pinfold.dev/allocation-details"  # likewise

@@ -16,9 +16,10 @@ from pinfold.explain.display.explanation import explain_each
 from pinfold.explain.snapshot_encoding import decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.derived import find_changed_keys, without_key
+from pinfold.model.occupancy import ADMISSION
 from pinfold.model.pod import ContainerKind
 from pinfold.model.status_keys import describe_finding, list_marks
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION, decode_admission_inputs
+from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
 from pinfold.occupancy.annotations.publish import StatusBuilder
 from pinfold.occupancy.formats.node_resource_topology import encode_node_resource_topology

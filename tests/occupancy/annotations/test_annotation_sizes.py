@@ -7,8 +7,8 @@ import pytest
 
 from pinfold.model.device_counts import CountedDevices
 from pinfold.model.devices import NodeDevices
-from pinfold.model.occupancy import STATUS_ANNOTATION
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION, decode_admission_inputs
+from pinfold.model.occupancy import ADMISSION, STATUS_ANNOTATION
+from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.publish import limit_node_annotations

@@ -8,8 +8,9 @@ import pytest
 from pinfold.explain.display.explanation import explain_each
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
+from pinfold.model.occupancy import ADMISSION
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION, decode_admission_inputs
+from pinfold.occupancy.annotations.admission_inputs import decode_admission_inputs
 from pinfold.occupancy.annotations.allocation_details import NO_DETAILS
 from pinfold.parts.queues.formats.queue_objects import decode_node
 from pinfold.parts.scheduler.rules.rebuilt_state import RebuiltState

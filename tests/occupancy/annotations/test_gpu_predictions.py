@@ -11,11 +11,12 @@ from pinfold.explain.display.explanation import explain_each
 from pinfold.explain.snapshot_encoding import decode_snapshot, encode_snapshot
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
+from pinfold.model.occupancy import ALLOCATION_DETAILS
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.resource_claims import ClaimedDevice, PodClaims
 from pinfold.model.state import FirstGrant, nodes_of
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, decode_allocation_details
+from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
 from pinfold.occupancy.cluster.estimate import get_admission_inputs
 from pinfold.parts.queues.formats.queue_objects import decode_node

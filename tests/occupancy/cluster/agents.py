@@ -6,9 +6,9 @@ from typing import Any
 
 from pinfold.daemon.publish.published_state import ModeFilter
 from pinfold.daemon.publish.reporter import Reporter
-from pinfold.enforcement.rules.verification import APPLIED, CheckedPod, NodeVerification
+from pinfold.enforcement.rules.verification import APPLIED, NodeVerification
 from pinfold.model.devices import NO_DEVICES, NodeDevices
-from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.model.occupancy import STATUS_ANNOTATION, CheckedPod
 from pinfold.model.pod import ContainerKind, Pod
 from pinfold.model.state import State
 from pinfold.occupancy.annotations.publish import StatusBuilder

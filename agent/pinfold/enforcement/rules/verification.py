@@ -30,6 +30,7 @@ from pinfold.enforcement.rules.task_location import ContainerTaskLocation, TaskL
 from pinfold.model.cgroup_names import CgroupKey, ContainerCgroup, PodCgroup
 from pinfold.model.cgroup_settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
 from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import CheckedPod
 from pinfold.model.pod import Pod
 from pinfold.model.state import State, nodes_of
 from pinfold.model.text.plurals import format_cpus
@@ -68,14 +69,6 @@ _RELEASED = ContainerVerdict(
     "the node is released (unpinned); run `pinfold pause --off` to pin the container again",
 )
 _RANK = frozendict({outcome: rank for rank, outcome in enumerate(EnforcementStatus)})
-
-
-@dataclass(frozen=True, slots=True)
-class CheckedPod:
-    """What the verdicts on a Kubernetes pod apply to. They say nothing about a later spec, or a restarted container."""
-
-    generation: int  # the spec's, if the kubelet had applied that before the cgroups were read; otherwise lower
-    container_ids: Mapping[str, str]  # by name
 
 
 @dataclass(frozen=True, slots=True)

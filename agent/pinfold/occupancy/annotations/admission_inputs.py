@@ -35,7 +35,6 @@ from pinfold.support.parsing.fields import Field, FieldError, integer, mapping, 
 from pinfold.support.parsing.json_text import JSONText, compact, encode_object
 from pinfold.topology.machine import CPUTopology, Machine, RawCPU, discover
 
-ADMISSION = "pinfold.dev/admission"
 # The annotation outlives its agent, so all schemas are read. Schema 1 has no `devices`, and schema 2 lists each device.
 COUNTS_SCHEMA = 3  # counts the devices of each set of NUMA nodes, and adds `omitted`
 OMITTED_INPUTS = compact({"schema": COUNTS_SCHEMA, "omitted": True})  # replaces inputs that are too large

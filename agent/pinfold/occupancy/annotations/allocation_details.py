@@ -30,7 +30,6 @@ from pinfold.reconcile.devices.assigned import is_awaiting
 from pinfold.support.parsing.fields import Field, integer, numbered
 from pinfold.support.parsing.json_text import compact
 
-ALLOCATION_DETAILS = "pinfold.dev/allocation-details"
 DETAILS_SCHEMA = 2  # 1 has the records of state schema 3
 
 

@@ -15,18 +15,13 @@ from pinfold.explain.rules.findings import FindingKind, Findings, Severity, list
 from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.cpuset import CPUSet, node_mask, union
 from pinfold.model.derived import IncrementalCache
-from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.model.occupancy import ADMISSION, ALLOCATION_DETAILS, STATUS_ANNOTATION
 from pinfold.model.pod import MEMORY, ContainerKind, Pod, QOSClass, ResourceList
 from pinfold.model.problems import ProblemKind
 from pinfold.model.state import Grants, PodPhase, PodRecord, State, nodes_of
 from pinfold.model.text.plurals import format_cpus
-from pinfold.occupancy.annotations.admission_inputs import (
-    ADMISSION,
-    OMITTED_INPUTS,
-    AdmissionInputs,
-    encode_admission_inputs,
-)
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, encode_allocation_details
+from pinfold.occupancy.annotations.admission_inputs import OMITTED_INPUTS, AdmissionInputs, encode_admission_inputs
+from pinfold.occupancy.annotations.allocation_details import encode_allocation_details
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, AllocationsEncoder
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.runtime_status import AgentRuntimeStatus

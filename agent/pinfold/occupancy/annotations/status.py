@@ -10,8 +10,8 @@ from enum import StrEnum
 from typing import Any
 
 from pinfold.checkpoints.formats.state import decode_set
-from pinfold.enforcement.rules.verification import CheckedPod
 from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import CheckedPod
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.support.parsing.fields import Field, FieldError
 from pinfold.support.parsing.json_text import compact

@@ -10,10 +10,11 @@ from itertools import count, islice
 
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import MAX_CPUS, MAX_NODES, CPUSet
+from pinfold.model.occupancy import ADMISSION, ALLOCATION_DETAILS
 from pinfold.model.pod import CPU, is_memory
 from pinfold.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, DETAILS_SCHEMA
+from pinfold.occupancy.annotations.admission_inputs import AdmissionInputs, decode_admission_inputs
+from pinfold.occupancy.annotations.allocation_details import DETAILS_SCHEMA
 from pinfold.occupancy.annotations.status import parse_annotation
 from pinfold.occupancy.cluster.nodes import ENABLE_STATUS, PublishedTopology
 from pinfold.occupancy.rules.values import Amounts, NodePolicies

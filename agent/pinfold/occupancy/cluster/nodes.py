@@ -9,11 +9,9 @@ from enum import StrEnum
 from functools import lru_cache
 
 from pinfold.errors import BadInputError
-from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.model.occupancy import ADMISSION, ALLOCATION_DETAILS, STATUS_ANNOTATION
 from pinfold.model.quantity import Quantity
 from pinfold.model.text.plurals import format_count
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.status import AgentMode, AgentStatus, decode_agent_status
 from pinfold.occupancy.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat

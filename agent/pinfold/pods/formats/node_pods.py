@@ -80,7 +80,8 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
     pod = _mark_claimed_cpu(decode_pod(obj), obj)
     uid = uid_on_node(pod.uid, pod.annotations)
     statuses = pod.status.container_statuses
-    running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
+    running_containers = list_running_containers(pod)
+    running = dict(running_containers)
     allocated = _pod_with_allocated_resources(pod if uid == pod.uid else replace(pod, uid=uid))
     restartable = _find_restartable_containers(obj, pod)
     controller, controller_name = get_controller(obj)
@@ -99,9 +100,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         if _find_active_condition(pod, RESIZE_PENDING) or _is_status_outdated(pod)
         else (),
         restartable=restartable,
-        running_containers=tuple(
-            (each.name, container_id(each.container_id)) for each in statuses if each.name in running
-        ),
+        running_containers=running_containers,
         claims=_decode_claims(obj),
         is_finishing=_is_finishing(pod, restartable),
         finished_init_containers=tuple(
@@ -114,6 +113,17 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         awaits_restart=resize.actual is not None and _awaits_restart(obj, allocated, resize.actual, running),
         applied_generation=pod.generation if is_applied else None,
     )
+
+
+def list_running_containers(pod: Pod) -> tuple[tuple[str, str], ...]:
+    """Return the name and the ID of each container that the pod's status shows as running."""
+    running = (each for each in pod.status.container_statuses if each.state is ContainerState.RUNNING)
+    return tuple((each.name, container_id(each.container_id)) for each in running)
+
+
+def find_resize(pod: Pod) -> Resize:
+    """Return the resize that the status of a pod from `decode_pod` shows."""
+    return _decode_resize(pod, _pod_with_allocated_resources(pod))
 
 
 def without_details(finished: NodePod) -> NodePod:

@@ -50,7 +50,9 @@ class Tone(StrEnum):
     STRONG = "1"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(
+    slots=True
+)  # not frozen: a cluster's table has 100,000 cells, and frozen ones take three times as long to create
 class Cell:
     """A table cell with a color or a brief form. A plain cell can be a `str` instead."""
 
@@ -217,13 +219,19 @@ def _format_rows(
 
 
 def _format_row(row: Sequence[Cell], widths: Sequence[int], gap: int) -> Iterator[Styled]:
-    pieces = [split_to_width(cell.text, width) for cell, width in zip(row, widths, strict=True)]
-    for texts in zip_longest(*pieces, fillvalue=""):
-        padded = (
-            f"{toned(text, cell.tone) if text and cell.tone else text}{' ' * (width - display_width(text))}"
-            for text, cell, width in zip(texts, row, widths, strict=True)
-        )
+    for texts in zip_longest(*map(_format_cell, row, widths, strict=True)):
+        padded = [text or " " * width for text, width in zip(texts, widths, strict=True)]
         yield Unwrapped((" " * gap).join(padded).rstrip())
+
+
+def _format_cell(cell: Cell, width: int) -> list[str]:
+    """Return the lines of a cell, each padded to the width of its column."""
+    if not cell.tone and (room := width - display_width(cell.text)) >= 0:
+        return [f"{cell.text}{' ' * room}"]
+    return [
+        f"{toned(text, cell.tone) if text and cell.tone else text}{' ' * (width - display_width(text))}"
+        for text in split_to_width(cell.text, width)
+    ]
 
 
 def describe_granted(preferences: str, idle: CPUSet) -> str:

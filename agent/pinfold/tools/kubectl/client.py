@@ -117,10 +117,10 @@ class Kubectl:
         return str(self._kubeconfig_context.get("namespace") or _find_own_namespace() or "default")
 
     def list(self, selection: Selection) -> Iterator[dict[str, Any]]:
-        """Yield the selected objects, keeping only one chunk in memory at a time. Raises AgentError."""
+        """Yield the selected objects, keeping only two chunks in memory at a time. Raises AgentError."""
         count = 0
         report_progress(f"listing {selection.resource.name}")
-        for page in self._read_pages(selection):
+        for page in _read_ahead(self._read_pages(selection)):
             count += len(page["items"])
             report_progress(f"listing {selection.resource.name}: {count} so far")
             yield from page["items"]
@@ -236,6 +236,16 @@ class Kubectl:
 
     def _run(self, *arguments: str) -> bytes:
         return run_kubectl([*arguments, *self._format_flags()], show_log=self._shows_log)
+
+
+def _read_ahead(pages: Iterator[Page]) -> Iterator[Page]:
+    """Yield each page while the next one is requested, so that kubectl and the server work beside the caller."""
+    page = next(pages, None)
+    with ThreadPoolExecutor(1) as thread:
+        while page is not None:
+            following = thread.submit(next, pages, None)
+            yield page
+            page = following.result()
 
 
 def _find_own_namespace() -> str:

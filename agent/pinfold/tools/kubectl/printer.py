@@ -56,12 +56,15 @@ class Printer:
                 for (key,) in _evaluate_jsonpaths(results, [self.sort_by])
             ]
             results = [results[index] for index in sorted(range(len(results)), key=keys.__getitem__)]
-        value = results[0].value if single else _build_list_object(results)
         if self.is_table:
             print_lines(self._format_table(results, wide_columns) if results else ())
         elif self.output == "name":
             print_result("name", None, filter(None, dict.fromkeys(each.name for each in results)))
-        elif self.output == "json":
+        else:
+            self._print_object(results[0].encode() if single else _build_list_object(results))
+
+    def _print_object(self, value: Mapping[str, Any]) -> None:
+        if self.output == "json":
             print_document(json.dumps(value, indent=4))
         elif self.output == "yaml":
             print_result("yaml", value, ())
@@ -73,9 +76,8 @@ class Printer:
         if self.output.startswith(COLUMNS_FORMAT):
             columns = [each.partition(":") for each in self.output.partition("=")[2].split(",")]
             headers = [header for header, _, _ in columns]
-            rows = [
-                [Cell(cell or NONE) for cell in row]
-                for row in _evaluate_jsonpaths(results, [path for _, _, path in columns])
+            rows: Sequence[Sequence[str | Cell]] = [
+                [cell or NONE for cell in row] for row in _evaluate_jsonpaths(results, [path for _, _, path in columns])
             ]
         else:
             headers = [name for name in results[0].cells if self.output == "wide" or name not in wide_columns]
@@ -86,7 +88,7 @@ class Printer:
 
 
 def _build_list_object(results: Sequence[OutputItem]) -> Mapping[str, Any]:
-    return {"apiVersion": "v1", "kind": "List", "items": [each.value for each in results]}
+    return {"apiVersion": "v1", "kind": "List", "items": [each.encode() for each in results]}
 
 
 def _evaluate_jsonpaths(results: Sequence[OutputItem], paths: Sequence[str]) -> list[list[str]]:

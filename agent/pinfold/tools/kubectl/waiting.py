@@ -1,21 +1,68 @@
 """Follows pods with one list and one watch, until they are pinned or that cannot be expected any more."""
 
 import time
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Set
 from contextlib import closing
 from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from math import inf
-from typing import Any
 
 from pinfold.occupancy.cluster.nodes import decode_object_name
+from pinfold.pods.formats.pods import JSONObject
 from pinfold.support.output import print_line
 from pinfold.tools.kubectl.client import PODS, Kubectl, KubectlError, PassingError, Selection, WatchRefusedError
-from pinfold.tools.kubectl.rules.pinned_size import Obstacle, allow_replacements, find_obstacle
+from pinfold.tools.kubectl.rules.pinned_size import FINISHED, Obstacle, find_obstacle
 
 _PAUSE_SECONDS = 0.5  # before the next list; doubled while requests fail
 _MAX_PAUSE_SECONDS = 4.0
 
 type Obstacles = dict[str, Obstacle | None]  # by pod name; None for a pod that is pinned
+
+
+class _FollowedPods:
+    """The obstacles of the pods that are waited for. No method but `keep_only` looks at all pods."""
+
+    def __init__(self) -> None:
+        self.obstacles: Obstacles = {}
+        self._unpinned: set[str] = set()
+        self._give_up_at: dict[str, float] = {}  # by pod name
+        self._limits: list[tuple[float, str]] = []  # a heap of those times, with outdated ones
+
+    @property
+    def are_pinned(self) -> bool:
+        return bool(self.obstacles) and not self._unpinned
+
+    def record(self, name: str, obstacle: Obstacle | None, now: float) -> None:
+        """Record a pod's obstacle. The patience with it runs from the time at which it first appeared."""
+        if name in self.obstacles and self.obstacles[name] == obstacle:
+            return
+        self.obstacles[name] = obstacle
+        self._give_up_at.pop(name, None)
+        if obstacle is None:
+            self._unpinned.discard(name)
+            return
+        self._unpinned.add(name)
+        if obstacle.patience_seconds < inf:
+            self._give_up_at[name] = now + obstacle.patience_seconds
+            heappush(self._limits, (self._give_up_at[name], name))
+
+    def forget(self, name: str) -> None:
+        self.obstacles.pop(name, None)
+        self._unpinned.discard(name)
+        self._give_up_at.pop(name, None)
+
+    def keep_only(self, names: Set[str]) -> None:
+        for name in self.obstacles.keys() - names:
+            self.forget(name)
+
+    def find_end_of_patience(self) -> float:
+        """Return the earliest time at which waiting for one of the pods cannot help any more."""
+        while self._limits:
+            seconds, name = self._limits[0]
+            if self._give_up_at.get(name) == seconds:
+                return seconds
+            heappop(self._limits)
+        return inf
 
 
 @dataclass(slots=True, kw_only=True)
@@ -28,42 +75,31 @@ class PodWaiter:
 
     kubectl: Kubectl
     namespace: str
-    names: tuple[str, ...]
+    names: Set[str]
     selector: str
     needs_cpus: bool
     deadline: float
-    _give_up_at: dict[tuple[str, Obstacle], float] = field(default_factory=dict)  # by pod name and obstacle
+    _pods: _FollowedPods = field(default_factory=_FollowedPods)
 
     def wait(self) -> Obstacles:
         """Return the obstacles once there is none, one is final, or the time is up. Raises AgentError.
 
         A pod that does not exist ends the wait too, and is absent from the result.
         """
-        obstacles: Obstacles = {}
-        with closing(self._follow_pods()) as versions:
-            for count, found in enumerate(versions):
-                obstacles = found if self.names else allow_replacements(found)
-                self._track_patience(obstacles)
-                is_pinned = bool(obstacles) and not any(obstacles.values())
+        obstacles = self._pods.obstacles
+        with closing(self._follow_pods()) as changes:
+            for count, _ in enumerate(changes):
                 # A selector that has matched before may match a replacement.
                 is_missing = len(obstacles) < len(self.names) or (not obstacles and count == 0)
-                if is_pinned or is_missing or self._count_seconds_left() <= 0:
+                if self._pods.are_pinned or is_missing or self._count_seconds_left() <= 0:
                     break
         return obstacles
 
-    def _track_patience(self, obstacles: Obstacles) -> None:
-        now = time.monotonic()
-        self._give_up_at = {
-            (name, obstacle): self._give_up_at.get((name, obstacle), now + obstacle.patience_seconds)
-            for name, obstacle in obstacles.items()
-            if obstacle is not None and obstacle.patience_seconds < inf
-        }
-
     def _count_seconds_left(self) -> float:
-        return min([self.deadline, *self._give_up_at.values()]) - time.monotonic()
+        return min(self.deadline, self._pods.find_end_of_patience()) - time.monotonic()
 
-    def _follow_pods(self) -> Generator[Obstacles]:
-        """Yield the obstacles after each change. The pods are listed again whenever the watch ends, or if it is refused."""
+    def _follow_pods(self) -> Generator[None]:
+        """Update the pods, and yield after each change. They are listed again whenever the watch ends, or if it is refused."""
         selection = Selection(PODS, self.namespace, self.selector)
         lists = selection.split_by_name(self.names)
         if len(lists) == 1:
@@ -81,34 +117,37 @@ class PodWaiter:
                 pause_seconds = min(2 * pause_seconds, _MAX_PAUSE_SECONDS)
                 continue
             pause_seconds = _PAUSE_SECONDS
-            obstacles = self._find_obstacles(listed)
-            yield obstacles
+            self._pods.keep_only(set(map(decode_object_name, listed)))
+            for pod in listed:
+                self._update(pod)
+            yield
             try:
                 if may_watch:
-                    yield from self._watch(selection, version, obstacles)
+                    yield from self._watch(selection, version)
             except WatchRefusedError:
                 may_watch = False
             except KubectlError:
                 pass  # the next list shows whether the error lasts
             self._sleep(_PAUSE_SECONDS)
 
-    def _watch(self, selection: Selection, version: str, obstacles: Obstacles) -> Generator[Obstacles]:
+    def _watch(self, selection: Selection, version: str) -> Generator[None]:
         with closing(self.kubectl.watch(selection, version, self._count_seconds_left)) as events:
             for is_deleted, pod in events:
                 if is_deleted:
-                    obstacles.pop(decode_object_name(pod), None)
+                    self._pods.forget(decode_object_name(pod))
                 else:
-                    obstacles |= self._find_obstacles([pod])
-                yield obstacles
+                    self._update(pod)
+                yield
 
-    def _find_obstacles(self, pods: Iterable[dict[str, Any]]) -> Obstacles:
-        """A watch cannot choose several names, so the other pods of the namespace are skipped here."""
-        by_name = {decode_object_name(pod): pod for pod in pods}
-        return {
-            name: find_obstacle(by_name[name], needs_cpus=self.needs_cpus)
-            for name in self.names or by_name
-            if name in by_name
-        }
+    def _update(self, pod: JSONObject) -> None:
+        name = decode_object_name(pod)
+        if self.names and name not in self.names:  # a watch cannot choose several names
+            return
+        obstacle = find_obstacle(pod, needs_cpus=self.needs_cpus, may_be_replaced=not self.names)
+        if obstacle is FINISHED and not self.names:
+            self._pods.forget(name)
+        else:
+            self._pods.record(name, obstacle, time.monotonic())
 
     def _sleep(self, seconds: float) -> None:
         time.sleep(max(min(seconds, self._count_seconds_left()), 0))

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from pinfold.model.devices import NodeDevices
+from pinfold.model.occupancy import ALLOCATION_DETAILS
 from pinfold.model.pod import CPU_PREFERENCES, PREDICTED_PLACEMENT
 from pinfold.model.token_resource import CPU_TOKENS
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS
 from pinfold.parts.scheduler.rules.forecast import AWAITS_REPORT, PREEMPTING, Forecast
 from pinfold.parts.scheduler.rules.placement import UNREADABLE

@@ -9,10 +9,10 @@ import pytest
 
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.devices import NodeDevices
+from pinfold.model.occupancy import ADMISSION
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.model.state import Resize, ResizeState
 from pinfold.occupancy.annotations import allocations
-from pinfold.occupancy.annotations.admission_inputs import ADMISSION
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
 from pinfold.occupancy.formats.heartbeat import Heartbeat
 from pinfold.occupancy.rules.values import Pinning

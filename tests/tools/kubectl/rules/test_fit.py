@@ -14,14 +14,13 @@ from pinfold.config.schema import Config
 from pinfold.daemon.decide.rules import read_machine
 from pinfold.errors import BadInputError
 from pinfold.model.cpuset import CPUSet
+from pinfold.model.occupancy import ADMISSION, ALLOCATION_DETAILS
 from pinfold.model.pod import CPU_PREFERENCES
 from pinfold.occupancy.annotations.admission_inputs import (
-    ADMISSION,
     AdmissionInputs,
     decode_admission_inputs,
     encode_admission_inputs,
 )
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS
 from pinfold.occupancy.formats.heartbeat import Heartbeat
 from pinfold.occupancy.rules.values import Pinning
 from pinfold.parts.queues.formats.queue_objects import decode_node

@@ -9,11 +9,11 @@ from dataclasses import replace
 
 import pytest
 
-from pinfold.enforcement.rules.verification import APPLIED, UNCHECKED, CheckedPod, NodeVerification
+from pinfold.enforcement.rules.verification import APPLIED, UNCHECKED, NodeVerification
 from pinfold.model.cpuset import CPUSet
-from pinfold.model.occupancy import STATUS_ANNOTATION
+from pinfold.model.occupancy import STATUS_ANNOTATION, CheckedPod
 from pinfold.pods.formats.pods import encode_pod
-from pinfold.tools.kubectl.rules.pinned_size import KUBELET_ANSWER_SECONDS, Obstacle, allow_replacements, find_obstacle
+from pinfold.tools.kubectl.rules.pinned_size import KUBELET_ANSWER_SECONDS, Obstacle, find_obstacle
 from tests.docs.pages import ROOT, fenced
 from tests.harness.nodes import named
 from tests.harness.pods import app, guaranteed, init, sidecar, sized
@@ -147,7 +147,7 @@ def test_terminating_and_finished_pods_fail_at_once_unless_a_selector_has_chosen
     assert (reason(terminating), reason(finished)) == ("the pod is terminating", "the pod has finished")
     obstacles = {"old": find_obstacle(terminating, needs_cpus=True), "done": find_obstacle(finished, needs_cpus=True)}
     assert [each.patience_seconds for each in obstacles.values()] == [0, 0]
-    assert allow_replacements(obstacles | {"new": None}) == {"old": Obstacle("the pod is terminating"), "new": None}
+    assert find_obstacle(terminating, needs_cpus=True, may_be_replaced=True) == Obstacle("the pod is terminating")
 
 
 @pytest.mark.parametrize(

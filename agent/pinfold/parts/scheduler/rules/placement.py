@@ -20,7 +20,8 @@ from itertools import count, islice
 from math import inf
 
 from pinfold.errors import BadInputError
-from pinfold.occupancy.annotations.allocation_details import ALLOCATION_DETAILS, decode_allocation_details
+from pinfold.model.occupancy import ALLOCATION_DETAILS
+from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
 from pinfold.occupancy.annotations.allocations import ALLOCATIONS, decode_allocations
 from pinfold.occupancy.annotations.status import AgentMode
 from pinfold.occupancy.cluster.estimate import get_admission_inputs

@@ -1,7 +1,8 @@
 """The results of `kubectl pinfold` as Kubernetes-style objects, and as table rows."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from pinfold.model.pod import CPU, MEMORY, is_hugepages
@@ -12,8 +13,8 @@ from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.status import AgentMode, ContainerPinning, encode_pinning
 from pinfold.occupancy.cluster.nodes import FleetNode
 from pinfold.support.display.table import Cell, TableLayout, format_age
-from pinfold.tools.kubectl.rules.fit import FitVerdict, NodeFit, WorkloadFit
 from pinfold.tools.kubectl.rules.pods import FleetPod
+lazy from pinfold.tools.kubectl.rules.fit import FitVerdict, NodeFit, WorkloadFit
 
 API_VERSION = "pinfold.dev/v1alpha1"
 NONE, UNKNOWN = "<none>", "<unknown>"
@@ -25,13 +26,15 @@ class OutputItem:
     """One item of a command's output, in three forms: a name for `-o name`, a JSON object and a table row."""
 
     name: str  # KIND/NAME for `-o name`; "" omits the result from that format
-    value: Mapping[str, Any]
+    encode: Callable[[], Mapping[str, Any]]  # builds the JSON object, which a table does not need
     cells: Mapping[str, str]  # by column name, in column order
     brief: Mapping[str, str] = frozendict()  # shorter cells for a narrow terminal, by column name
 
-    def build_row(self, heads: Iterable[str]) -> list[Cell]:
+    def build_row(self, heads: Iterable[str]) -> list[str | Cell]:
         """Return the cells of these columns."""
-        return [Cell(self.cells[head], brief=self.brief.get(head)) for head in heads]
+        return [
+            Cell(self.cells[head], brief=self.brief[head]) if head in self.brief else self.cells[head] for head in heads
+        ]
 
 
 NODE_COLUMNS_WIDE = frozenset({"SCOPE", "FREE-HUGEPAGES", "PINNED", "UNPINNED", "VERSION", "HEARTBEAT"})
@@ -109,7 +112,7 @@ def build_node_output(node: FleetNode, now_seconds: float) -> OutputItem:
         "HEARTBEAT": NONE if age is None else format_age(age),
         "REASON": node.reason,
     }
-    return OutputItem(f"node/{node.name}", value, cells)
+    return OutputItem(f"node/{node.name}", lambda: value, cells)
 
 
 def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
@@ -159,13 +162,13 @@ def build_pod_output(pod: FleetPod, *, with_namespace: bool, is_named: bool = Fa
         "CONTAINERS": ";".join(map(_format_container_cpus, pinning.containers)) or absent,
         "REASON": write_sentences(pinning.reason),
     }
-    value = {
-        **_build_object_header("PodStatus", pod.name, namespace=pod.namespace),
-        "node": pod.node,
-        **encode_pinning(pinning),
-    }
     is_routine = pinning.state is PodState.SHARED and pinning.reason and not is_named
-    return OutputItem(f"pod/{pod.name}", value, cells, {"REASON": ""} if is_routine else {})
+    return OutputItem(f"pod/{pod.name}", partial(_encode_pod, pod), cells, {"REASON": ""} if is_routine else {})
+
+
+def _encode_pod(pod: FleetPod) -> Mapping[str, Any]:
+    header = _build_object_header("PodStatus", pod.name, namespace=pod.namespace)
+    return {**header, "node": pod.node, **encode_pinning(pod.pinning)}
 
 
 def _format_container_cpus(container: ContainerPinning) -> str:
@@ -194,7 +197,7 @@ def build_fit_output(workload: str, fit: NodeFit, *, with_workload: bool) -> Out
         "cpus": None if fit.cpus is None else str(fit.cpus),
         "numaNodes": None if fit.numa_nodes is None else str(fit.numa_nodes),
     }
-    return OutputItem(f"node/{fit.node}" if fit.fits is FitVerdict.YES else "", value, cells)
+    return OutputItem(f"node/{fit.node}" if fit.fits is FitVerdict.YES else "", lambda: value, cells)
 
 
 def format_fit_summary(fit: WorkloadFit) -> str:

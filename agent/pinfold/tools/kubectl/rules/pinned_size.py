@@ -8,18 +8,18 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import MEMORY, ContainerKind, Pod
 from pinfold.model.state import ResizeState
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.status import ContainerPinning, PodPinning, decode_pod_status
-from pinfold.pods.formats.node_pods import NodePod, decode_node_pod
+from pinfold.pods.formats.node_pods import find_resize, list_running_containers
 from pinfold.pods.formats.pods import JSONObject, decode_pod
-from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.requests import RESIZE_PENDING
 from pinfold.support.parsing.fields import FieldError
+lazy from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
+lazy from pinfold.policies.eligibility import ExclusiveRequests, exclusive_requests
 
 _GATES = FeatureGates(pod_level_resources=True, pod_level_resource_managers=True)  # the most that a node can pin
 # Kubernetes 1.33 does not say to which patch `Infeasible` refers. A kubelet answers a patch within a second.
@@ -34,33 +34,25 @@ class Obstacle:
     patience_seconds: float = inf  # how long waiting can help, unless the reason changes
 
 
-_TERMINATING = Obstacle("the pod is terminating", 0)
-_FINISHED = Obstacle("the pod has finished", 0)
+FINISHED = Obstacle("the pod has finished", 0)
 
 
-def allow_replacements(obstacles: Mapping[str, Obstacle | None]) -> dict[str, Obstacle | None]:
-    """Adapt the obstacles of the pods that match a selector, which a pod's replacement matches too.
-
-    A finished pod does not count, and a terminating one is waited out.
-    """
-    unfinished = {name: obstacle for name, obstacle in obstacles.items() if obstacle is not _FINISHED}
-    return {name: Obstacle(each.reason) if each is _TERMINATING else each for name, each in unfinished.items()}
-
-
-def find_obstacle(document: JSONObject, *, needs_cpus: bool) -> Obstacle | None:
+def find_obstacle(document: JSONObject, *, needs_cpus: bool, may_be_replaced: bool = False) -> Obstacle | None:
     """Return None if the agent has verified the running containers at the size in the pod's spec. Raises PodError.
 
     needs_cpus: whether the pod must have exclusive CPUs; otherwise, it must have pinned memory.
+    may_be_replaced: whether a selector has chosen the pod. It matches a replacement too, so a terminating pod is waited out.
     """
-    pod, on_node = decode_pod(document), decode_node_pod(document)
+    pod = decode_pod(document)
     if pod.terminal:
-        return _FINISHED
+        return FINISHED
     if pod.terminating:
-        return _TERMINATING
+        return Obstacle("the pod is terminating", inf if may_be_replaced else 0)
+    requests = exclusive_requests(pod, _GATES)
     return (
-        _check_requests(pod, needs_cpus=needs_cpus)
-        or _check_kubelet(pod, on_node)
-        or _check_agent(pod, dict(on_node.running_containers), needs_cpus=needs_cpus)
+        _check_requests(pod, requests, needs_cpus=needs_cpus)
+        or _check_kubelet(pod)
+        or _check_agent(pod, requests, needs_cpus=needs_cpus)
     )
 
 
@@ -68,8 +60,8 @@ def _list_lasting_containers(pod: Pod) -> set[str]:
     return {container.name for container in pod.containers if container.kind is not ContainerKind.INIT}
 
 
-def _check_requests(pod: Pod, *, needs_cpus: bool) -> Obstacle | None:
-    requests, lasting = exclusive_requests(pod, _GATES), _list_lasting_containers(pod)
+def _check_requests(pod: Pod, requests: ExclusiveRequests, *, needs_cpus: bool) -> Obstacle | None:
+    lasting = _list_lasting_containers(pod)
     if needs_cpus and not requests.pod_cpus and lasting.isdisjoint(requests.cpus):
         reason = main_sharing_reason(pod, find_sharing_reasons(pod)) or "only an init container has whole CPUs"
         return Obstacle(f"the pod requests no exclusive CPUs: {reason}", 0)
@@ -78,9 +70,9 @@ def _check_requests(pod: Pod, *, needs_cpus: bool) -> Obstacle | None:
     return None
 
 
-def _check_kubelet(pod: Pod, on_node: NodePod) -> Obstacle | None:
+def _check_kubelet(pod: Pod) -> Obstacle | None:
     """Return an obstacle unless the status is about the pod's spec, and shows that the spec is applied."""
-    resize = on_node.resize
+    resize = find_resize(pod)
     conditions = {condition.type: condition for condition in pod.status.conditions}
     if 0 < pod.status.observed_generation < pod.generation:
         return Obstacle("the kubelet has not reported on the last change of the pod")
@@ -98,7 +90,7 @@ def _check_kubelet(pod: Pod, on_node: NodePod) -> Obstacle | None:
     return None
 
 
-def _check_agent(pod: Pod, running_ids: Mapping[str, str], *, needs_cpus: bool) -> Obstacle | None:
+def _check_agent(pod: Pod, requests: ExclusiveRequests, *, needs_cpus: bool) -> Obstacle | None:
     """Return an obstacle unless the annotation is about the pod's spec and its running containers, and shows them pinned."""
     text = pod.annotations.get(STATUS_ANNOTATION)
     try:
@@ -107,7 +99,7 @@ def _check_agent(pod: Pod, running_ids: Mapping[str, str], *, needs_cpus: bool) 
         return Obstacle(f"annotation {STATUS_ANNOTATION}: {error}")
     if pinning is None:
         return Obstacle("no agent has reported the pod")
-    lasting = _list_lasting_containers(pod)
+    lasting, running_ids = _list_lasting_containers(pod), dict(list_running_containers(pod))
     containers = [container for container in pinning.containers if container.name in lasting]
     stopped = _describe_stopped_container(containers, running_ids)
     if pinning.state is PodState.PENDING:  # not the pod's phase, which is Running after a crash
@@ -116,7 +108,7 @@ def _check_agent(pod: Pod, running_ids: Mapping[str, str], *, needs_cpus: bool) 
     has_only_memory = pinning.state is PodState.NOT_PINNED and pinning.verified is not None and not needs_cpus
     if pinning.state is not PodState.PINNED and not has_only_memory:
         return Obstacle(f"the pod is {pinning.state}: {pinning.reason}")
-    if difference := next(_compare_sizes(exclusive_requests(pod, _GATES), pinning, containers), ""):
+    if difference := next(_compare_sizes(requests, pinning, containers), ""):
         return Obstacle(f"the agent has not reported the new size: {difference}")
     if not any(container.cpus if needs_cpus else container.memory_nodes for container in containers):
         return Obstacle(f"the pod has no {'exclusive CPUs' if needs_cpus else 'pinned memory'} on its node")

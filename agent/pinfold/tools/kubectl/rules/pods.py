@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from pinfold.errors import BadInputError
-from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
 from pinfold.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from pinfold.model.pod import QOSClass
 from pinfold.occupancy.annotations.pod_state import PodState
@@ -17,10 +16,11 @@ from pinfold.occupancy.annotations.status import AgentMode, PodPinning, decode_p
 from pinfold.occupancy.cluster.nodes import AGENT_LABEL, AgentHealth, FleetNode
 from pinfold.pods.formats.node_pods import MIRROR, container_id
 from pinfold.pods.formats.pods import JSONObject, decode_pod
-from pinfold.policies.pods.qos import pod_qos
 from pinfold.support.parsing.fields import Field, FieldError
 from pinfold.support.parsing.json_text import compact
 from pinfold.tools.kubectl.rules.pinned_size import describe_unverified_start
+lazy from pinfold.explain.rules.sharing_reasons import find_sharing_reasons, main_sharing_reason
+lazy from pinfold.policies.pods.qos import pod_qos
 
 _OWN_POD = "pinfold's own pod needs no exclusive CPUs"
 

@@ -20,12 +20,17 @@ from benchmarks.harness.table import cells, text_table
 @click.option("--quick", is_flag=True, help="Take one sample, by default of the small size, as a smoke test.")
 @click.option("--cpu", is_flag=True, help="Measure the CPU time of commands, for a busy machine.")
 @click.option("--previous/--no-previous", default=True, help="Whether to measure the previous release too.")
-def main(sizes: tuple[str, ...], only: str, seed: int, quick: bool, cpu: bool, previous: bool) -> None:
+@click.option(
+    "--api-server", is_flag=True, help="Also time the plugin on a real kube-apiserver; needs `make packages`."
+)
+def main(
+    sizes: tuple[str, ...], only: str, seed: int, quick: bool, cpu: bool, previous: bool, api_server: bool
+) -> None:
     wanted = [size for size in SIZES if size in sizes] or (QUICK_PLAN.sizes if quick else SIZES)
     click.echo(MachineNote.now(), err=True)
     results = []
     try:
-        for result in measure(Plan(wanted, only, seed, quick, cpu, previous)):
+        for result in measure(Plan(wanted, only, seed, quick, cpu, previous, api_server)):
             results.append(result)
             click.echo("  ".join(filter(None, cells(result.row))), err=True)
     except (CannotRunError, WrongResultError) as error:

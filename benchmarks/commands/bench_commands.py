@@ -29,6 +29,8 @@ _SUBJECTS = (
     node.measure_rejected_pod,
     queues.measure,
     plugin.measure,
+    plugin.measure_wait_for_job,
+    plugin.measure_beside_kubectl_get,
 )
 QUICK_PLAN = Plan(sizes=("small",), quick=True)
 

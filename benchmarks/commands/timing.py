@@ -59,6 +59,7 @@ class Plan:
     only: a regular expression that selects work by its name.
     quick: take one sample of everything.
     cpu: measure the CPU time of commands instead of their elapsed time.
+    with_api_server: also measure the work that needs a real kube-apiserver and etcd.
     """
 
     sizes: Sequence[str] = SIZES
@@ -67,6 +68,7 @@ class Plan:
     quick: bool = False
     cpu: bool = False
     with_previous: bool = True
+    with_api_server: bool = False
 
     def selects(self, name: str) -> bool:
         return re.search(self.only, name) is not None

@@ -10,6 +10,7 @@ from benchmarks.commands.sides import Side
 from benchmarks.commands.summary import format_summary
 from benchmarks.commands.timing import Plan, Sample, Work
 from benchmarks.harness.problems import WrongResultError
+from tests.e2e import packages
 
 SIDES = [Side("new", Path(), {}), Side("old", Path(), {})]
 
@@ -26,6 +27,20 @@ def test_selected_work_is_measured_on_a_real_agent_and_accountant() -> None:
         "| The agent's CPU time for the first `status`, on Kubernetes",
         "| `queues reclaim` of a node",
         "| The accountant's `ListQueues`",
+    ]
+
+
+@pytest.mark.real
+def test_plugin_is_measured_on_a_job_and_beside_kubectl_get_on_a_real_api_server(monkeypatch) -> None:
+    packages.etcd()
+    monkeypatch.setenv("PATH", str(packages.kubernetes()), prepend=":")
+    options = ["--quick", "--no-previous", "--api-server", "--only", "wait -l|kube-apiserver"]
+    result = CliRunner().invoke(main, options, catch_exceptions=False)
+    assert result.exit_code == 0, result.stderr
+    assert [line.split(" | ")[0] for line in result.stdout.splitlines()[2:]] == [
+        "| `kubectl pinfold wait -l`",
+        "| `kubectl pinfold pods -A -o wide`, on kube-apiserver",
+        "| `kubectl get pods -A -o wide`, on kube-apiserver",
     ]
 
 

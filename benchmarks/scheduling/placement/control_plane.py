@@ -79,7 +79,7 @@ class ControlPlane:
     def start_extender(self) -> None:
         """Start the extender, and wait until it has synced."""
         command = (sys.executable, "-m", "pinfold", "scheduler-extender", f"--port={self.extender_port}")
-        self._launch("extender", *command, KUBECONFIG=self._write_kubeconfig(PINFOLD))
+        self._launch("extender", *command, KUBECONFIG=self.write_kubeconfig(PINFOLD))
         server = HTTPClient(ConnectionSettings(f"http://127.0.0.1:{self.extender_port}"))
         self._wait_for("extender", lambda: server.get("/readyz", limit=_LIMIT))
 
@@ -119,6 +119,12 @@ class ControlPlane:
         )
         self._wait_for("kube-apiserver", lambda: HTTPClient(self.access).get("/readyz", limit=_LIMIT))
 
+    def install_topology_crd(self) -> None:
+        """Create the CRD of the NodeResourceTopology objects, and wait until it is served."""
+        crd = yaml.safe_load((EXAMPLES / "noderesourcetopology-crd.yaml").read_text())
+        self.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd)
+        self._wait_for("kube-apiserver", lambda: self.call("GET", TOPOLOGIES))
+
     def start(self) -> None:
         """Start all programs, and wait until they are ready."""
         programs, files = packages.kubernetes(), self._directory
@@ -127,21 +133,20 @@ class ControlPlane:
             str(packages.helm() / "helm"), "--set=scheduler.enabled=true", "--show-only=templates/scheduler.yaml"
         )
         objects = list(yaml.safe_load_all(chart))
-        wanted = [yaml.safe_load((EXAMPLES / "noderesourcetopology-crd.yaml").read_text())]
-        wanted += [each for each in objects if "Role" in each["kind"]]
+        wanted = [each for each in objects if "Role" in each["kind"]]
         subprocess.run(
             [programs / "kubectl", f"--cache-dir={files}/cache", "create", "--validate=false", "--filename=-"],
             input=yaml.safe_dump_all(wanted).encode(),
-            env={"KUBECONFIG": self._write_kubeconfig("admin")},
+            env={"KUBECONFIG": self.write_kubeconfig("admin")},
             stdout=subprocess.DEVNULL,
             check=True,
         )
-        self._wait_for("kube-apiserver", lambda: self.call("GET", TOPOLOGIES))
+        self.install_topology_crd()
         text = next(each for each in objects if each["kind"] == "ConfigMap")["data"]["config.yaml"]
         own = yaml.safe_load(text.replace(str(DEFAULT_PORT), str(self.extender_port)))
         stock = {"apiVersion": own["apiVersion"], "kind": own["kind"], "leaderElection": {"leaderElect": False}}
         for name, user, config in ((STOCK, "admin", stock), (PINFOLD, PINFOLD, own)):
-            config["clientConnection"] = {"kubeconfig": self._write_kubeconfig(user)}
+            config["clientConnection"] = {"kubeconfig": self.write_kubeconfig(user)}
             (files / f"{name}.json").write_text(json.dumps(config))
             self.launch_scheduler(name)
         self.start_extender()
@@ -160,7 +165,8 @@ class ControlPlane:
 
         wait_until(has_answered, lambda: f"{program}: {self.log(program)[-2000:]}", timeout=120, interval=0.2)
 
-    def _write_kubeconfig(self, user: str) -> str:
+    def write_kubeconfig(self, user: str) -> str:
+        """Return the path of a kubeconfig for "admin", or for the chart's scheduler."""
         cluster = {"server": self.access.url, "certificate-authority": str(self._certificate)}
         config = {
             "current-context": "test",

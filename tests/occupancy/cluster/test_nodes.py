@@ -82,7 +82,11 @@ def test_node_with_a_dead_agent_is_not_shown_as_healthy(
     heartbeat: Heartbeat, pods: Any, health: str, reason: str
 ) -> None:
     result = build_node_output(node_view(Worker().topology(heartbeat), pods), NOW)
-    assert (result.cells["STATUS"], result.cells["FREE-CPUS"], result.value["current"]) == (health, "<unknown>", False)
+    assert (result.cells["STATUS"], result.cells["FREE-CPUS"], result.encode()["current"]) == (
+        health,
+        "<unknown>",
+        False,
+    )
     assert reason in result.cells["REASON"]
 
 

@@ -82,7 +82,7 @@ def test_command_line_override_is_converted_to_the_field_type(
     assert found.find_key_origin(flags[-1].partition("=")[0]) == "flag"
 
 
-@pytest.mark.parametrize("flag", ["node.maxPods", "=1", "a..b=1", "node.maxPods=[1", "node.maxPods=2001-99-99"])
+@pytest.mark.parametrize("flag", ["node.maxPods", "=1", "a..b=1", "node.maxPods=[1", "node.maxPods=!x 1"])
 def test_malformed_command_line_override_is_a_usage_error(flag: str) -> None:
     with pytest.raises(click.BadParameter):
         parse_config_overrides((flag,))

@@ -1,7 +1,9 @@
 """Every reader of YAML refuses a small file whose aliases or merge keys expand without bound."""
 
+import click
 import pytest
 
+from pinfold.commands.common.options import parse_config_overrides
 from pinfold.config.yaml_file import read_yaml
 from pinfold.errors import AgentError
 from pinfold.parts.queues.accountant.object_files import ObjectFiles
@@ -41,3 +43,9 @@ def test_expanding_file_is_refused_with_its_line(tmp_path, bomb, reader):
     path.write_text(BOMBS[bomb])
     with pytest.raises(AgentError, match=r"bomb\.yaml:\d+: (aliases expand the document|the document expands to more)"):
         READERS[reader](path)
+
+
+@pytest.mark.parametrize("bomb", BOMBS)
+def test_expanding_value_of_set_is_refused(bomb):
+    with pytest.raises(click.BadParameter, match=r"aliases expand the document|expands to more than"):
+        parse_config_overrides((f"node.maxPods={BOMBS[bomb]}",))

@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 from click.core import ParameterSource
-lazy import yaml
 
 from pinfold.commands.common.agent_discovery import find_control_socket, name_trial_agent, read_control_socket
 from pinfold.commands.common.environment import SOCKET_VARIABLE
 lazy from pinfold.config.load import resolve_dotted_key
+lazy from pinfold.support.parsing.documents import DocumentError, read_yaml
 
 
 class DetectedOption(click.Option):
@@ -105,9 +105,11 @@ def parse_config_overrides(flags: tuple[str, ...]) -> dict[str, Any]:
             values[key] = text
             continue
         try:
-            values[key] = yaml.safe_load(text) if text else ""
-        except (yaml.YAMLError, ValueError, RecursionError) as error:
-            raise click.BadParameter(f"{flag!r}: the value is not valid YAML", param_hint="--set") from error
+            values[key] = read_yaml(text).value if text else ""
+        except (DocumentError, UnicodeError) as error:
+            raise click.BadParameter(
+                f"{flag[:80]!r}: the value is not valid YAML: {error}", param_hint="--set"
+            ) from error
     return values
 
 

@@ -29,6 +29,7 @@ def make_bundle(top: Path, module: str = "new.py") -> Path:
     for version in ("3.11", "3.15"):
         (top / f"lib/python{version}").mkdir(exist_ok=True)
         (top / f"lib/python{version}/site-packages").symlink_to("../../site-packages")
+    (top / "bin/python").symlink_to("python3")
     write_record(top)
     return top
 

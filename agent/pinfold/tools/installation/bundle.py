@@ -45,11 +45,11 @@ def _stage(source: Path, names: Collection[Path], staged: Path, prefix: Path) ->
     for name in names:
         (staged / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).copy(staged / name, follow_symlinks=False)
-        if name.parent.name == "bin":
-            (staged / name).chmod(0o755)
     for command in _COMMANDS:
         _, _, program = (staged / command).read_bytes().partition(b"\n")
         (staged / command).write_bytes(os.fsencode(f"#!{prefix}/bin/python3 -I\n") + program)
+    for command in (staged / "bin").iterdir():
+        command.chmod(0o755)
 
 
 def _replace(path: Path, new: Path) -> None:

@@ -8,13 +8,13 @@ import sys
 import warnings
 from pathlib import Path
 
+lazy import pdoc  # the default suite imports this module, and does not install pdoc
+
 PUBLIC = ("pinfold.client",)
 
 
 def build(directory: Path) -> list[str]:
     """Write the pages into `directory`, and return pdoc's warnings."""
-    import pdoc  # the default suite imports this module, and does not install pdoc
-
     pdoc.render.configure(docformat="markdown", search=False, show_source=False)
     with warnings.catch_warnings(record=True) as messages:
         warnings.simplefilter("always")

@@ -1,5 +1,6 @@
 """The files that pinfold 0.10.0 wrote are read completely, and keep their meaning. Never edit these fixtures."""
 
+import hashlib
 import json
 import shutil
 
@@ -14,6 +15,7 @@ from pinfold.enforcement.records.late_start_record import LateStartsFile
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.occupancy.annotations.allocation_details import decode_allocation_details
 from pinfold.occupancy.annotations.status import decode_pod_status, encode_pod_status
+from pinfold.parts.queues.rules.options import QueueOptions
 from pinfold.parts.teams.evictions_file import EvictionsFile
 from pinfold.pins.inhibitor_links import list_inhibitors
 from pinfold.pins.stop_guards import list_guards, list_missing_guards
@@ -113,3 +115,8 @@ def test_stop_guards_are_recognized_as_pinfolds_own():
     directory = STORED / "guards"
     assert list_missing_guards(directory, ["pinfold.slice", "pinfold-pin.db.slice"]) == []
     assert set(list_guards(directory)) == {path for path in directory.rglob("*") if path.is_file()}
+
+
+def test_options_have_the_text_that_is_hashed_into_saved_evictions():
+    """Otherwise, an upgrade would look like a change of the queues. The value is from 0.10.0."""
+    assert hashlib.sha256(repr(QueueOptions()).encode()).hexdigest()[:16] == "fca6cc4ba54efacd"

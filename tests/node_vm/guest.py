@@ -96,8 +96,8 @@ def status() -> Any:
 
 
 def find_cgroups(pattern: str) -> list[Path]:
-    """Return the cgroups whose name matches. Python 3.11's `rglob` would fail if any cgroup is removed meanwhile."""
-    return [Path(directory) for directory, _, _ in os.walk(CGROUP) if Path(directory).match(pattern)]
+    """Return the cgroups whose name matches."""
+    return list(CGROUP.rglob(f"{pattern}/"))
 
 
 def cgroup_settings(group: Path) -> dict[str, str]:

@@ -25,6 +25,7 @@ from pinfold.model.occupancy import STATUS_ANNOTATION
 from pinfold.model.pod import QOSClass
 from pinfold.occupancy.annotations.publish import StatusBuilder
 from pinfold.occupancy.rules.report import NodeIdentity
+from pinfold.pods.formats.pods import decode_pod
 from pinfold.status.series import Counters
 from pinfold.tools.installation.unpin import unpin_cgroups
 from pinfold.tools.kubectl.rules.pinned_size import find_obstacle
@@ -360,7 +361,7 @@ class JudgedNode:
         """Return whether `kubectl pinfold wait` succeeds. It gets no `observedGeneration`, as on Kubernetes 1.33."""
         document = pod.encode()
         del document["status"]["observedGeneration"]
-        is_accepted = find_obstacle(document, needs_cpus=needs_cpus) is None
+        is_accepted = find_obstacle(decode_pod(document), needs_cpus=needs_cpus) is None
         if needs_cpus:
             self.expect(is_pinned(document) == is_accepted, "the manual's function disagrees with wait", pod.uid)
         return is_accepted

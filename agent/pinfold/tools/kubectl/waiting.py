@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from math import inf
 
+from pinfold.model.pod import Pod
 from pinfold.occupancy.cluster.nodes import decode_object_name
-from pinfold.pods.formats.pods import JSONObject
+from pinfold.pods.formats.pods import JSONObject, decode_pod
 from pinfold.support.output import print_line
 from pinfold.tools.kubectl.client import PODS, Kubectl, KubectlError, PassingError, Selection, WatchRefusedError
 from pinfold.tools.kubectl.rules.pinned_size import FINISHED, Obstacle, find_obstacle
@@ -24,6 +25,7 @@ class _FollowedPods:
 
     def __init__(self) -> None:
         self.obstacles: Obstacles = {}
+        self._decoded: dict[str, tuple[JSONObject, Pod]] = {}  # each pod's last version
         self._unpinned: set[str] = set()
         self._give_up_at: dict[str, float] = {}  # by pod name
         self._limits: list[tuple[float, str]] = []  # a heap of those times, with outdated ones
@@ -31,6 +33,12 @@ class _FollowedPods:
     @property
     def are_pinned(self) -> bool:
         return bool(self.obstacles) and not self._unpinned
+
+    def decode(self, name: str, document: JSONObject) -> Pod:
+        """Decode a pod. An update by the agent leaves its status as it was. Raises PodError."""
+        pod = decode_pod(document, self._decoded.get(name))
+        self._decoded[name] = {"status": document.get("status")}, pod
+        return pod
 
     def record(self, name: str, obstacle: Obstacle | None, now: float) -> None:
         """Record a pod's obstacle. The patience with it runs from the time at which it first appeared."""
@@ -48,6 +56,7 @@ class _FollowedPods:
 
     def forget(self, name: str) -> None:
         self.obstacles.pop(name, None)
+        self._decoded.pop(name, None)
         self._unpinned.discard(name)
         self._give_up_at.pop(name, None)
 
@@ -139,10 +148,11 @@ class PodWaiter:
                     self._update(pod)
                 yield
 
-    def _update(self, pod: JSONObject) -> None:
-        name = decode_object_name(pod)
+    def _update(self, document: JSONObject) -> None:
+        name = decode_object_name(document)
         if self.names and name not in self.names:  # a watch cannot choose several names
             return
+        pod = self._pods.decode(name, document)
         obstacle = find_obstacle(pod, needs_cpus=self.needs_cpus, may_be_replaced=not self.names)
         if obstacle is FINISHED and not self.names:
             self._pods.forget(name)

@@ -12,7 +12,7 @@ import pytest
 from pinfold.enforcement.rules.verification import APPLIED, UNCHECKED, NodeVerification
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.occupancy import STATUS_ANNOTATION, CheckedPod
-from pinfold.pods.formats.pods import encode_pod
+from pinfold.pods.formats.pods import decode_pod, encode_pod
 from pinfold.tools.kubectl.rules.pinned_size import KUBELET_ANSWER_SECONDS, Obstacle, find_obstacle
 from tests.docs.pages import ROOT, fenced
 from tests.harness.nodes import named
@@ -35,7 +35,7 @@ def whole_pod(cpus, memory="4Gi", own="1"):
 
 
 def reason(document, *, needs_cpus=True):
-    obstacle = find_obstacle(document, needs_cpus=needs_cpus)
+    obstacle = find_obstacle(decode_pod(document), needs_cpus=needs_cpus)
     if needs_cpus:
         assert is_pinned(document) == (obstacle is None)
     return obstacle.reason if obstacle else ""
@@ -145,9 +145,14 @@ def test_terminating_and_finished_pods_fail_at_once_unless_a_selector_has_chosen
     terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
     finished["status"]["phase"], find_status(finished, "app")["state"] = "Failed", {"terminated": {"exitCode": 1}}
     assert (reason(terminating), reason(finished)) == ("the pod is terminating", "the pod has finished")
-    obstacles = {"old": find_obstacle(terminating, needs_cpus=True), "done": find_obstacle(finished, needs_cpus=True)}
+    obstacles = {
+        "old": find_obstacle(decode_pod(terminating), needs_cpus=True),
+        "done": find_obstacle(decode_pod(finished), needs_cpus=True),
+    }
     assert [each.patience_seconds for each in obstacles.values()] == [0, 0]
-    assert find_obstacle(terminating, needs_cpus=True, may_be_replaced=True) == Obstacle("the pod is terminating")
+    assert find_obstacle(decode_pod(terminating), needs_cpus=True, may_be_replaced=True) == Obstacle(
+        "the pod is terminating"
+    )
 
 
 @pytest.mark.parametrize(
@@ -166,7 +171,7 @@ def test_infeasible_resize_is_final_only_for_the_last_patch(status_generation, c
     document["status"]["observedGeneration"] = status_generation
     find_status(document, "app")["allocatedResources"] = {"cpu": "2", "memory": "4Gi"}
     assert reason(document)
-    assert find_obstacle(document, needs_cpus=True).patience_seconds == patience_seconds
+    assert find_obstacle(decode_pod(document), needs_cpus=True).patience_seconds == patience_seconds
 
 
 def test_annotation_of_an_earlier_release_is_no_success():
@@ -214,13 +219,13 @@ def test_resize_of_unpinned_memory_must_be_applied_by_the_kubelet(allocated):
 def test_fraction_of_a_cpu_fails_at_once_unless_only_memory_must_be_pinned():
     document = Worker(small(), db("2500m")).running_pod("db")
     assert reason(document).startswith("the pod requests no exclusive CPUs")
-    assert find_obstacle(document, needs_cpus=True).patience_seconds == 0
+    assert find_obstacle(decode_pod(document), needs_cpus=True).patience_seconds == 0
     assert reason(document, needs_cpus=False) == ""
     unpinned = Worker(small(memory_policy="None"), db("2")).running_pod("db")
     assert reason(unpinned, needs_cpus=False) == "the pod has no pinned memory on its node"
     burstable = Worker(small(), named("db", app("memory=1Gi"))).running_pod("db")
     expected = Obstacle("the pod requests no pinned memory: QoS class Burstable", 0)
-    assert find_obstacle(burstable, needs_cpus=False) == expected
+    assert find_obstacle(decode_pod(burstable), needs_cpus=False) == expected
 
 
 @pytest.mark.parametrize(("config", "build"), [({}, db), (POD_LEVEL, whole_pod)], ids=["containers", "pod level"])

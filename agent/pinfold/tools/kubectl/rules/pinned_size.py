@@ -14,7 +14,6 @@ from pinfold.model.state import ResizeState
 from pinfold.occupancy.annotations.pod_state import PodState
 from pinfold.occupancy.annotations.status import ContainerPinning, PodPinning, decode_pod_status
 from pinfold.pods.formats.node_pods import find_resize, list_running_containers
-from pinfold.pods.formats.pods import JSONObject, decode_pod
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.requests import RESIZE_PENDING
 from pinfold.support.parsing.fields import FieldError
@@ -37,13 +36,12 @@ class Obstacle:
 FINISHED = Obstacle("the pod has finished", 0)
 
 
-def find_obstacle(document: JSONObject, *, needs_cpus: bool, may_be_replaced: bool = False) -> Obstacle | None:
-    """Return None if the agent has verified the running containers at the size in the pod's spec. Raises PodError.
+def find_obstacle(pod: Pod, *, needs_cpus: bool, may_be_replaced: bool = False) -> Obstacle | None:
+    """Return None if the agent has verified the running containers at the size in the pod's spec.
 
     needs_cpus: whether the pod must have exclusive CPUs; otherwise, it must have pinned memory.
     may_be_replaced: whether a selector has chosen the pod. It matches a replacement too, so a terminating pod is waited out.
     """
-    pod = decode_pod(document)
     if pod.terminal:
         return FINISHED
     if pod.terminating:

@@ -50,9 +50,7 @@ class Tone(StrEnum):
     STRONG = "1"
 
 
-@dataclass(
-    slots=True
-)  # not frozen: a cluster's table has 100,000 cells, and frozen ones take three times as long to create
+@dataclass(frozen=True, slots=True)
 class Cell:
     """A table cell with a color or a brief form. A plain cell can be a `str` instead."""
 

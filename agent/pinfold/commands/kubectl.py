@@ -46,7 +46,7 @@ class _GlobalFlags:
 
     flags: dict[str, list[str]] = field(default_factory=dict)  # forwarded to kubectl
     namespace: str = ""
-    chunk_size: int = 5000  # each chunk starts kubectl, and possibly a credential plugin
+    chunk_size: int = 2000  # each chunk starts kubectl, and possibly a credential plugin
     agent_selector: str = "app.kubernetes.io/name=pinfold"
 
 

@@ -53,7 +53,6 @@ class CPUSet:
     mask: int = 0
 
     @classmethod
-    @lru_cache(maxsize=16)  # a pod's status repeats its CPUs, and most pods have the same NUMA nodes
     def parse(cls, text: str) -> Self:
         """Parse the kernel's list format, such as "0-3,8". The empty string is the empty set.
 

@@ -109,7 +109,7 @@ CHECKS = {
     ),
     "nspawn": Check(
         "3",
-        9,
+        15,
         "tools",
         (
             "agent/pinfold/enforcement/rules/own_affinity.py",

@@ -48,8 +48,8 @@ def _stage(source: Path, names: Collection[Path], staged: Path, prefix: Path) ->
     for command in _COMMANDS:
         _, _, program = (staged / command).read_bytes().partition(b"\n")
         (staged / command).write_bytes(os.fsencode(f"#!{prefix}/bin/python3 -I\n") + program)
-    for command in (staged / "bin").iterdir():
-        command.chmod(0o755)
+    for path in (staged / "bin").iterdir():
+        path.chmod(0o755)
 
 
 def _replace(path: Path, new: Path) -> None:

@@ -265,7 +265,7 @@ def _keep_memory_reservation(kubelet: StartingKubelet, current: Settings) -> _Ch
     rejected, manager = find_pods_without_room(kubelet).get(MEMORY), kubelet.managers.memory
     if not rejected or manager is None:
         return None
-    defaults = {"kubeReserved": {}, "systemReserved": {}, "evictionHard": DEFAULT_EVICTION_HARD}
+    defaults = {"kubeReserved": {}, "systemReserved": {}, "evictionHard": dict(DEFAULT_EVICTION_HARD)}
     before, wanted = {**defaults, **current}, {**defaults, **kubelet.settings}
     values: dict[str, Any] = {}
     for key in RESERVATION_KEYS:

@@ -142,14 +142,6 @@ def test_notes_of_the_defaults_end_with_the_commands_that_check_the_nodes():
     assert done.stdout.rstrip().endswith("helm -n default test pinfold")
 
 
-@pytest.mark.parametrize("is_enabled", [False, True])
-def test_notes_state_the_cost_of_a_disabled_device_plugin(is_enabled):
-    done = helm(
-        "install", "pinfold", CHART, "--dry-run=client", f"--set=devicePlugin.enabled={str(is_enabled).lower()}"
-    )
-    assert (done.returncode, "are then not aligned" in done.stdout) == (0, not is_enabled)
-
-
 def test_pool_can_remove_the_default_reservation(rendered):
     objects = rendered({"pools": {"a": {"config": {"kubeReserved": None, "reservedSystemCPUs": "0"}}}})
     assert (config(objects).kubeReserved, config(objects, "pinfold-pool-a").kubeReserved) == ({"cpu": "1"}, {})

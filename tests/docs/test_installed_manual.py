@@ -11,7 +11,7 @@ import pytest
 
 from hatch_build import relink, write_manual
 from pinfold.tools.manual import ATTACHMENTS, find_pages
-from release import deb, deb_tree
+from release import deb, deb_tree, tree
 from tests.docs.pages import ROOT, dead_links, fenced, marked
 from tests.systemd.document import list_guides
 
@@ -35,8 +35,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def site(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel's files as the Debian package installs them."""
     directory = tmp_path_factory.mktemp("site")
-    deb_tree.unpack([wheel], directory)
-    return directory
+    tree.unpack([wheel], directory)
+    return directory / "site-packages"
 
 
 @pytest.mark.long

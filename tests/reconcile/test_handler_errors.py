@@ -27,7 +27,7 @@ from tests.harness.agents import pod_text
 from tests.harness.service_node import PID
 from tests.parts.teams.queued_host import LABEL, QueuedHost, queue
 
-HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member)]
+HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member) and name[0] != "_"]
 # These hooks have their own tests, because they are not called while other pods change.
 DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise", "is_provisional")]
 FAULTS = [(handler, hook) for handler in (QueueHandler, PinHandler) for hook in DECIDING_HOOKS]

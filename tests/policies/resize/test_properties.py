@@ -145,7 +145,7 @@ def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> 
     for uid, one in running.items():
         back = resize_pinned(managers, grants, one.first, one.pod, first_pods[uid]).grants
         asked = exclusive_requests(first_pods[uid], managers.gates)
-        for name in asked.cpus:
+        for name in without_keys(asked.cpus, list_init_containers(one.pod)):  # theirs follow the other containers
             if first_pods[uid].containers and uid in back.cpu.entries:
                 assert back.cpu.entries[uid][name] == one.first.cpus[name]
         if one.first.pod_cpus is not None:

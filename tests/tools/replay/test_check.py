@@ -304,7 +304,7 @@ def recorded(name: str) -> list[tuple[dict[str, Any], Any, list[tuple[Path, Any]
     file = f"{'take_cpus' if name == 'topology' else name}.jsonl.gz"
     for record in records((KUBELET if (KUBELET / file).exists() else QUEUES) / file):
         output = answer(record, context)["output"]
-        if record["kind"] != name or "alternative_errors" in record or "parity_ends" in record:
+        if record["kind"] != name or record.keys() & {"alternative_errors", "parity_ends", "parity_until"}:
             continue
         wanted = [
             (path, value)

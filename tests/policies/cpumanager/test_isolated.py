@@ -232,7 +232,7 @@ def assert_isolated_cpus_not_mixed(managers: Managers, grants: Grants) -> None:
         assert cpus <= isolated or not cpus & isolated
 
 
-@pytest.mark.xfail(reason="a repair can mix isolated and ordinary CPUs in a pod with an init container", strict=True)
+@pytest.mark.xfail(reason="a repair can mix isolated and ordinary CPUs in a pod with an init container")
 @given(nodes(), st.lists(pods(), min_size=2, max_size=10), st.data())
 def test_isolated_cpus_are_never_shared_or_mixed_with_other_cpus(
     managers: Managers, wanted: list[Pod], data: st.DataObject

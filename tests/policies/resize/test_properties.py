@@ -145,8 +145,11 @@ def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> 
     for uid, one in running.items():
         back = resize_pinned(managers, grants, one.first, one.pod, first_pods[uid]).grants
         asked = exclusive_requests(first_pods[uid], managers.gates)
-        for name in without_keys(asked.cpus, list_init_containers(one.pod)):  # theirs follow the other containers
-            if first_pods[uid].containers and uid in back.cpu.entries:
+        # A container that has shrunk below its first size can find its first CPUs taken.
+        sizes = [exclusive_requests(each[uid].pod, managers.gates).cpus for _, each, _ in states]
+        has_shrunk = any(size.get(name, 0) < count for size in sizes for name, count in asked.cpus.items())
+        for name in asked.cpus:
+            if first_pods[uid].containers and uid in back.cpu.entries and not has_shrunk:
                 assert back.cpu.entries[uid][name] == one.first.cpus[name]
         if one.first.pod_cpus is not None:
             assert back.cpu.pod_entries[uid] == one.first.pod_cpus

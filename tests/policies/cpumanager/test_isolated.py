@@ -194,6 +194,16 @@ def test_state_repair_never_mixes_isolated_and_non_isolated_cpus(
     assert cpus_of(plan.whole) == expected
 
 
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="the init container's new CPU also goes to the app container"
+)
+def test_state_repair_does_not_mix_cpus_through_the_cpu_that_an_init_container_shares() -> None:
+    managers = managers_with_isolated_cpus("4-7")
+    grants = admitted(managers, pod(init=1, main=3))
+    smaller = without_cpu(managers, 1)
+    assert_isolated_cpus_not_mixed(smaller, plan_repair_after_change(managers, smaller, grants).whole)
+
+
 @st.composite
 def pods(draw: st.DrawFn) -> Pod:
     names = sorted(draw(st.sets(st.sampled_from(["init", "init2", "side"]), max_size=2)))
@@ -232,11 +242,8 @@ def assert_isolated_cpus_not_mixed(managers: Managers, grants: Grants) -> None:
         assert cpus <= isolated or not cpus & isolated
 
 
-@pytest.mark.xfail(reason="a repair can mix isolated and ordinary CPUs in a pod with an init container")
-@given(nodes(), st.lists(pods(), min_size=2, max_size=10), st.data())
-def test_isolated_cpus_are_never_shared_or_mixed_with_other_cpus(
-    managers: Managers, wanted: list[Pod], data: st.DataObject
-) -> None:
+def run_history(managers: Managers, wanted: list[Pod], data: st.DataObject) -> Node:
+    """Admit, resize and end pods, and check after each step that no allocation mixes the two kinds of CPUs."""
     host = resizable_node(managers)
     for each in wanted:
         known = host.wanted.get(each.name)
@@ -254,6 +261,21 @@ def test_isolated_cpus_are_never_shared_or_mixed_with_other_cpus(
             assert_isolated_cpus_not_mixed(
                 managers, init_containers_ended(managers, host.state.grants, record.pod, "app")
             )
+    return host
+
+
+@given(nodes(), st.lists(pods(), min_size=2, max_size=10), st.data())
+def test_isolated_cpus_are_never_shared_or_mixed_with_other_cpus(
+    managers: Managers, wanted: list[Pod], data: st.DataObject
+) -> None:
+    run_history(managers, wanted, data)
+
+
+@given(nodes(), st.lists(pods(), min_size=2, max_size=10), st.data())
+def test_repair_after_any_history_does_not_mix_isolated_and_other_cpus(
+    managers: Managers, wanted: list[Pod], data: st.DataObject
+) -> None:
+    host = run_history(managers, wanted, data)
     smaller = without_cpu(managers, data.draw(st.integers(1, 15)))
     whole = plan_repair_after_change(managers, smaller, host.state.grants).whole
     if whole.cpu.default:

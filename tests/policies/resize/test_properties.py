@@ -145,12 +145,15 @@ def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> 
     for uid, one in running.items():
         back = resize_pinned(managers, grants, one.first, one.pod, first_pods[uid]).grants
         asked = exclusive_requests(first_pods[uid], managers.gates)
-        # A container that has shrunk below its first size can find its first CPUs taken.
+        # A container that has shrunk below its first size can find its first CPUs taken. Init containers reuse those.
         sizes = [exclusive_requests(each[uid].pod, managers.gates).cpus for _, each, _ in states]
-        has_shrunk = any(size.get(name, 0) < count for size in sizes for name, count in asked.cpus.items())
-        for name in asked.cpus:
-            if first_pods[uid].containers and uid in back.cpu.entries and not has_shrunk:
-                assert back.cpu.entries[uid][name] == one.first.cpus[name]
+        shrunk = {name for size in sizes for name, count in asked.cpus.items() if size.get(name, 0) < count}
+        if shrunk:
+            shrunk.update(list_init_containers(one.pod))
+        for name, count in asked.cpus.items():
+            if first_pods[uid].containers and uid in back.cpu.entries:
+                assert len(back.cpu.entries[uid][name]) == count
+                assert name in shrunk or back.cpu.entries[uid][name] == one.first.cpus[name]
         if one.first.pod_cpus is not None:
             assert back.cpu.pod_entries[uid] == one.first.pod_cpus
         memory = back.memory.entries.get(uid, {})

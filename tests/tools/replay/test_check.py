@@ -282,7 +282,6 @@ SHARED_KINDS = (
     *("topology", "take_cpus", "topology_hints", "admission", "startup", "checkpoint", "effective_requests", "pod_qos"),
     *("fair_share", "reclaimable", "queue_order", "resize_admission", "capacity_policy"),
 )
-MISSES_A_CHANGE = pytest.mark.xfail(reason="the check accepts another QoS class in record adm-p-00007")
 NOT_COMPARED = {
     "resize_admission": {"message", "oldSpec", "newSpec", "effectiveOld"},
     "capacity_policy": {"message"},
@@ -290,9 +289,7 @@ NOT_COMPARED = {
 
 
 @pytest.mark.shared
-@pytest.mark.parametrize(
-    "name", [pytest.param(kind, marks=MISSES_A_CHANGE if kind == "admission" else ()) for kind in SHARED_KINDS]
-)
+@pytest.mark.parametrize("name", SHARED_KINDS)
 @given(data=st.data())
 def test_detects_changed_result_of_recorded_decision(name: str, data: st.DataObject) -> None:
     record, output, wanted = data.draw(st.sampled_from(recorded(name)))
@@ -308,6 +305,9 @@ def recorded(name: str) -> list[tuple[dict[str, Any], Any, list[tuple[Path, Any]
     for record in records((KUBELET if (KUBELET / file).exists() else QUEUES) / file):
         output = answer(record, context)["output"]
         if record["kind"] != name or "alternative_errors" in record or "parity_ends" in record:
+            continue
+        check(record, {"output": output}, tally := Tally())
+        if "init-containers-last" in tally.known_by_name:  # the states differ from that operation on
             continue
         wanted = [
             (path, value)

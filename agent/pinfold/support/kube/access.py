@@ -121,7 +121,7 @@ def is_loopback(host: str) -> bool:
 
 
 def create_tls_client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLContext:
-    """Return a TLS client context that validates certificates as kubectl and other Go programs do, on every Python version.
+    """Return a TLS client context that validates certificates as kubectl and other Go programs do.
 
     If no CA is given, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one.
     Certificates without key identifiers, such as those of EKS, are accepted, although Python rejects them by default.

@@ -37,7 +37,7 @@ def install(source: Path, prefix: Path) -> None:
     finally:
         shutil.rmtree(staged, ignore_errors=True)
     # Some of these paths now lead through a link to a new file. Stored links can lead through lib64.
-    stale = {path.parent.resolve() / path.name for path in earlier.files | {top / "pyvenv.cfg"}}
+    stale = {path.parent.resolve() / path.name for path in earlier.files}
     delete_files(top, stale - {top / name for name in names} - {top / "lib64"})
 
 

@@ -89,7 +89,12 @@ def substitute_cpus(manager: CPUManager, cpu: CPUState, uid: str, substitutes: M
     """Replace CPUs in each cpuset of a pod. A CPU whose substitute is None is removed, as is a cpuset that becomes empty."""
 
     def substitute(cpus: CPUSet) -> CPUSet:
-        return CPUSet.of(new for old in cpus if (new := substitutes.get(old, old)) is not None)
+        kept = cpus - CPUSet.of(substitutes)
+        gained = CPUSet.of(new for old in cpus - kept if (new := substitutes[old]) is not None)
+        if uid not in cpu.pod_entries:
+            # An init container and an app container can share a CPU, and only one of them may change to isolated CPUs.
+            gained &= manager.cpu_pool_for_resize(kept or gained)
+        return kept | gained
 
     entries = {name: new for name, cpus in cpu.entries.get(uid, {}).items() if (new := substitute(cpus))}
     pod_cpus = substitute(cpu.pod_entries.get(uid, CPUSet()))

@@ -11,7 +11,7 @@ from pinfold.checkpoints.repair.apply import plan_repair
 from pinfold.checkpoints.repair.plan import Change
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerKind, Pod
-from pinfold.model.state import FirstGrant, Grants, ResizeState, Shortfall
+from pinfold.model.state import FirstGrant, Grants, PodRecord, ResizeState, Shortfall
 from pinfold.occupancy.annotations.admission_inputs import (
     AdmissionInputs,
     decode_admission_inputs,
@@ -194,14 +194,21 @@ def test_state_repair_never_mixes_isolated_and_non_isolated_cpus(
     assert cpus_of(plan.whole) == expected
 
 
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="the init container's new CPU also goes to the app container"
+@pytest.mark.parametrize(
+    ("init", "main", "has_record", "expected"),
+    [
+        (1, 3, False, "p/init=4 p/main=2-3 shared=0"),
+        (3, 1, False, "p/init=2-3 p/main=4 shared=0"),
+        (1, 3, True, "p/init=2 p/main=4-6 shared=0,3"),
+        (3, 1, True, "p/init=4-6 p/main=4 shared=0,2-3"),
+    ],
 )
-def test_state_repair_does_not_mix_cpus_through_the_cpu_that_an_init_container_shares() -> None:
-    managers = managers_with_isolated_cpus("4-7")
-    grants = admitted(managers, pod(init=1, main=3))
+def test_state_repair_does_not_mix_cpus_through_a_cpu_that_an_init_container_shares(init, main, has_record, expected):
+    managers, wanted = managers_with_isolated_cpus("4-7"), pod(init=init, main=main)
     smaller = without_cpu(managers, 1)
-    assert_isolated_cpus_not_mixed(smaller, plan_repair_after_change(managers, smaller, grants).whole)
+    change = Change(policy_in_force(managers, managers.config), policy_in_force(smaller, smaller.config))
+    records = {"p": PodRecord(wanted)} if has_record else {}
+    assert cpus_of(plan_repair(smaller, admitted(managers, wanted), records, change).whole) == expected
 
 
 @st.composite

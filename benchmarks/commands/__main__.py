@@ -1,6 +1,6 @@
 """Time every command and interface beside the previous release, and print a Markdown table.
 
-Standard error gets each row as it is measured, and then all rows with their targets.
+Standard error gets each row as it is measured, and then all rows with the previous release's times and their targets.
 """
 
 import click

@@ -38,7 +38,7 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
         def sample(side: Side) -> Sample:
             return nodes[side.version].measure_first_status(grown)
 
-        yield from plan.measure(sides, [Work(_NAME, f"{shape.pods:,} pods", sample, None if size == "small" else 0.25)])
+        yield from plan.measure(sides, [Work(_NAME, f"{shape.pods:,} pods", sample)])
 
 
 def _choose_cpus(shape: Shape, chance: random.Random) -> dict[str, str]:

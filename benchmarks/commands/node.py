@@ -20,19 +20,12 @@ from tests.harness.agents import TWO_SOCKETS
 
 type _Sampler = Callable[[Agent], Sample]
 _CONFIG, _CONTROL = "--config={}/config.yaml", "--socket={}/control.sock"
-_HALVED = (
-    "`explain --sample`",
-    "`explain`, offline",
-    "`config check`",
-    "`checkpoint show`",
-    "`doctor`",
-)  # on the sample machine
 _FIRST_STATUS = "the agent's CPU time for the first `status`"
 _STATUS_AFTER_CHANGE = "the agent's CPU time for `status` after an unrelated pod"
 _MAJOR = (
     _FIRST_STATUS,
     *("`status`", "`explain`", "`occupancy`", "`gather`", "`replay --check`"),
-    *("`status -o yaml`", "`occupancy -o yaml`"),
+    *("`status -o json`", "`status -o yaml`", "`occupancy -o json`", "`occupancy -o yaml`"),
     *("PodResources `List`", "node service `Explain`", "the agent's `/metrics`"),
 )
 
@@ -53,10 +46,8 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
             (agent.directory / "small.json").write_text(json.dumps(make_pod("small", [4000, 500], 1024)))
         works = []
         for name, sampler in _list_samplers(plan, wanted).items():
-            share = 0.5 if size == "small" and name in _HALVED else None
-            share = 0.25 if size != "small" and name == _FIRST_STATUS else share
             sample = partial(_sample, agents, sampler)
-            works.append(Work(name, f"{shape.pods:,} pods", sample, share, is_minor=name not in _MAJOR))
+            works.append(Work(name, f"{shape.pods:,} pods", sample, is_minor=name not in _MAJOR))
         medians = dict[str, float]()
         for result in plan.measure(sides, works):
             name, row = result.work.name, result.row

@@ -76,9 +76,9 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
     label = f"{NODES[size]:,} nodes"
     works = [
         Work("`kubectl pinfold nodes`", label, command("nodes", shows=" Ready ")),
-        Work("`kubectl pinfold pods`", label, command("pods", shows="Pinned")),
+        Work("`kubectl pinfold pods`", label, command("pods", shows="Pinned"), 0.5 if size == "large" else None),
         Work("`kubectl pinfold pods NAME`", label, one_pod),
-        Work("the download of `kubectl pinfold pods NAME`", label, count_bytes, unit="kB"),
+        Work("the download of `kubectl pinfold pods NAME`", label, count_bytes, is_minor=True, unit="kB"),
         Work("`kubectl pinfold fit`", label, command("fit", "-f", str(wanted), shows=" Yes ")),
         Work("`kubectl pinfold wait`", label, command("wait", _POD, shows=_POD), is_minor=True),
     ]

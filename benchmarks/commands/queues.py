@@ -43,7 +43,7 @@ def measure(plan: Plan, sides: Sequence[Side], size: str) -> Iterator[Result]:
         Work(_YAML_STATUS, label, command("status", shows=QUEUE, file=export), share=0.5 if size == "large" else None),
         Work("`queues check-resize`", label, resize, is_minor=True),
         Work("`queues reclaim` of two GPUs", label, easy, is_minor=True),
-        Work("`queues reclaim` of a node", label, hard, share=None if size == "small" else 0.25),
+        Work("`queues reclaim` of a node", label, hard),
     ]
     if size != "large":  # there, it repeats the work of `reclaim`, which takes most of a minute
         simulate = command("simulate", "--rounds", "1", "-o", "json", shows='"kind": "reclaimed"', compare=True)

@@ -35,7 +35,7 @@ class Work:
     """Something to measure on either side.
 
     share: the target, as a share of the previous release's median.
-    is_minor: whether the summary omits it unless it has become slower.
+    is_minor: whether the summary omits it.
     """
 
     name: str

@@ -68,17 +68,10 @@ def test_different_outputs_are_a_wrong_result() -> None:
         list(Plan().measure(SIDES, [Work("reclaim", "6 nodes", lambda side: Sample(1.0, side.version))]))
 
 
-def test_summary_has_the_largest_size_and_minor_work_that_has_become_slower() -> None:
-    def slower(side: Side) -> Sample:
-        return Sample(2.0 if side.version == "new" else 1.0)
-
+def test_summary_has_the_largest_size_and_no_figure_of_the_previous_release() -> None:
     works = [
         Work("main", "small", lambda side: Sample(1.0)),
-        Work("main", "large", lambda side: Sample(3.0)),
-        Work("same", "large", lambda side: Sample(1.0), is_minor=True),
-        Work("slower", "small", slower, is_minor=True),
+        Work("main", "large", lambda side: Sample(3.0 if side.version == "new" else 5.0)),
+        Work("minor", "large", lambda side: Sample(1.0), is_minor=True),
     ]
-    assert format_summary(list(Plan().measure(SIDES, works))).splitlines()[2:] == [
-        "| Main | large | 3 ms | 3 ms |",
-        "| Slower | small | 1 ms | 2 ms |",
-    ]
+    assert format_summary(list(Plan().measure(SIDES, works))).splitlines()[2:] == ["| Main | large | 3 ms |"]

@@ -36,14 +36,10 @@ from pinfold.pins.formats.unit_files import (
     list_service_starts,
     unit_cgroup,
 )
-from pinfold.pins.rules.start_commands import (
-    StartHost,
-    find_affinity_commands,
-    mentions_affinity_command,
-)
 from pinfold.pins.unit_files import RUNTIME_DIRECTORY, UnitFileReader, UnitFileScan, read_script
 from pinfold.policies.host_units.conflicts import AFFINITY, ALLOWED_CPUS, PROCESS, Confinement
 from pinfold.support.parsing.systemd_syntax import decode_environment_file
+lazy from pinfold.pins.rules.start_commands import StartHost, find_affinity_commands, mentions_affinity_command
 
 _TYPES = (*WITH_COMMANDS, ".slice")  # a scope exists only while it runs, so its cgroup shows its setting
 _CALL_SECONDS = 60.0  # systemd reads every unit file to list them

@@ -29,16 +29,6 @@ from pinfold.model.cgroup_settings import NO_LIMIT, Settings
 from pinfold.model.pod import MEMORY, Pod
 from pinfold.model.problems import Problem, advise
 from pinfold.pins.formats.unit_files import unit_cgroup
-from pinfold.pins.rules.slice_copies import advise_on_loss
-from pinfold.pins.rules.slice_settings import (
-    Move,
-    SettingGroup,
-    find_lost,
-    format_settings,
-    grows_beyond_limit,
-    list_inherited,
-)
-from pinfold.pins.slice_settings import UnitFileError, list_running_units, read_move, read_unpinned_slice
 from pinfold.policies.go_text import print_bytes
 from pinfold.policies.pods.host_workloads import (
     detect_container_engine,
@@ -48,6 +38,16 @@ from pinfold.policies.pods.host_workloads import (
     uid_of_workload_slice,
 )
 from pinfold.topology.discovery import hugepages_name
+lazy from pinfold.pins.rules.slice_copies import advise_on_loss
+lazy from pinfold.pins.rules.slice_settings import (
+    Move,
+    SettingGroup,
+    find_lost,
+    format_settings,
+    grows_beyond_limit,
+    list_inherited,
+)
+lazy from pinfold.pins.slice_settings import UnitFileError, list_running_units, read_move, read_unpinned_slice
 
 PIN_MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."  # the first line of its files
 _NAME = re.compile(r"[A-Za-z0-9:_.\\-]+(?:@[A-Za-z0-9:_.@\\-]*)?\.service", re.ASCII)  # systemd.unit(5)

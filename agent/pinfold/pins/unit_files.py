@@ -22,9 +22,9 @@ from pinfold.pins.formats.unit_files import (
     decode_assignments,
     template_of,
 )
-from pinfold.pins.rules.start_commands import MAX_SCRIPT_CHARACTERS
 from pinfold.policies.host_units.conflicts import AFFINITY
 from pinfold.support.parsing.systemd_syntax import Assignment
+lazy from pinfold.pins.rules.start_commands import MAX_SCRIPT_CHARACTERS
 
 RUNTIME_DIRECTORY = "run/systemd"  # a daemon-reload replaces the generators' directories in it
 _SEARCH_PATH = (  # systemd.unit(5), in order of precedence

@@ -13,7 +13,6 @@ from pinfold.model.problems import Problem, ProblemKind
 from pinfold.model.state import PodPhase, PodRecord
 from pinfold.model.text.verdicts import format_cause
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
 from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
 from pinfold.policies.admission.rejection_hints import with_referral
@@ -21,6 +20,7 @@ from pinfold.policies.pods.source_kinds import admitted_by_kubelet
 from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.reconcile.wanted_pods import goes_on
+lazy from pinfold.pods.formats.manifest_findings import describe_misspelled_fields
 
 _MAX_PIDS = 20  # in one message
 

@@ -33,9 +33,7 @@ from pinfold.occupancy.formats.report import OccupancyEncoder, encode_changes
 from pinfold.occupancy.rules.report import NodeIdentity, OccupancyMaker
 from pinfold.occupancy.rules.values import Occupancy
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.formats.manifests import ManifestError, decode_manifests
 from pinfold.proto import node_v1_pb2 as v1
-from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from pinfold.status.node_view import NodeSnapshots, NodeView, find_pod
 from pinfold.support.parsing.documents import MAX_BYTES
 from pinfold.support.process.query_work import working_for
@@ -44,7 +42,9 @@ from pinfold.support.servers.grpc import TOO_MANY_UNREAD, GRPCServerLimits, Unre
 from pinfold.support.servers.loop import ServingLoop
 from pinfold.support.servers.sockets import SocketAccess, SocketFile, SocketPathError
 lazy from pinfold.explain.display.explanation import Explanation, explain_each, with_warnings
+lazy from pinfold.pods.formats.manifests import ManifestError, decode_manifests
 lazy from pinfold.pods.formats.workloads.pod_templates import NoPodError, PodTemplate, decode_templates
+lazy from pinfold.status.formats.node_messages import explanation_message, node_message, pod_message, position_message
 
 KEPT_CHANGES = 256
 # size limit of the buffered events; with many pods, an event is 10 KiB and the full state only a few times larger

@@ -21,7 +21,6 @@ the reserved CPUs split a core, even a new pod can be `Misaligned` under `full-p
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from pinfold.checkpoints.repair.substitution import replace_cpus
 from pinfold.model.cpuset import CPUSet, union
 from pinfold.model.derived import without_keys
 from pinfold.model.devices import PodDevices
@@ -51,6 +50,7 @@ from pinfold.policies.resize.granted import resize_granted
 from pinfold.policies.resize.pinned import alone
 from pinfold.policies.resize_reservations import effective_reservations
 from pinfold.policies.start_cpus import with_start_cpus
+lazy from pinfold.checkpoints.repair.substitution import replace_cpus
 
 type Losses = Mapping[str, Sequence[Difference]]  # by pod UID
 # pod UID -> the devices beside which to try the pod in turn. Other pods' devices are assumed to be where they were aligned.

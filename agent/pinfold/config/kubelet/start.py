@@ -14,10 +14,10 @@ from pinfold.config.kubelet.distributions import (
     KubernetesDistribution,
 )
 from pinfold.config.kubelet.flags import KubeletFlags, parse_kubelet_flags
-from pinfold.config.kubelet.launchers import resolve_kubelet_arguments
 from pinfold.config.kubelet.units import find_units, is_unit_enabled, path_exists, read_text
 from pinfold.config.process_owner import is_root_process
 from pinfold.config.yaml_file import ConfigError
+lazy from pinfold.config.kubelet.launchers import resolve_kubelet_arguments
 
 _KUBELET = "kubelet"
 _EMBEDDING_PROCESSES = frozendict({name: each for each in DISTRIBUTIONS for name in each.processes})

@@ -50,7 +50,6 @@ from pinfold.isolation.rules.isolated_pins import (
 from pinfold.isolation.rules.targets import IsolationTarget
 from pinfold.isolation.settings import HostSettingError, HostSettings, check_service_isolation_support
 from pinfold.isolation.unit_settings import UnitReader
-from pinfold.isolation.watch import FILE_CHANGES, NEW_CHILDREN, REMOVED_CHILDREN, WRITES, ChangeWatch
 from pinfold.model.cpuset import CPUSet
 from pinfold.model.problems import Problem
 from pinfold.model.state import State
@@ -60,6 +59,7 @@ from pinfold.support.log import log_event
 from pinfold.support.process.own_pod import own_pod_name
 from pinfold.support.process.worker import Worker
 lazy from pinfold.daemon.decide.state import Snapshot
+lazy from pinfold.isolation.watch import FILE_CHANGES, NEW_CHILDREN, REMOVED_CHILDREN, WRITES, ChangeWatch
 
 _log = logging.getLogger("pinfold")
 _WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation

@@ -27,18 +27,15 @@ from pinfold.enforcement.rules.pin_limits import MEMORY_MAX, Size
 from pinfold.enforcement.rules.task_location import ContainerTaskLocation
 from pinfold.enforcement.rules.write_plan import HeldBack
 from pinfold.errors import AgentError
-from pinfold.explain.rules.advice import advised
 from pinfold.model.cgroup_names import ContainerCgroup
 from pinfold.model.cpuset import format_list
 from pinfold.model.pod import MEMORY, Pod
 from pinfold.model.problems import Problem, ProblemKind, advise
 from pinfold.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
 from pinfold.model.text.verdicts import format_cause
-from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.pins.own_cgroups import ContainedSlices
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
-from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.sources.manifests import ManifestListing
 from pinfold.policies.admission.node import AdmissionNode
 from pinfold.policies.admission.pod import admit_pod
@@ -61,7 +58,10 @@ from pinfold.reconcile.observation import Observation
 from pinfold.reconcile.pin_changes import PINS, admit_again
 from pinfold.reconcile.preview import preview_resize
 from pinfold.reconcile.steps.reconciliation import Handlers
+lazy from pinfold.explain.rules.advice import advised
+lazy from pinfold.pins.inhibitor_links import inhibitor_path
 lazy from pinfold.pins.services import drop_in_path, find_lost_settings, lacks_inhibitor_check, list_pinned_services
+lazy from pinfold.pods.formats.manifests import decode_manifests
 
 # How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
 MISSING_UNIT_SECONDS = 60.0

@@ -45,10 +45,8 @@ from pinfold.model.pod import MEMORY, Container, ContainerKind, Pod
 from pinfold.model.problems import Problem, explain_missing_pod
 from pinfold.model.state import PodRecord, ResizeState, State
 from pinfold.model.text.verdicts import format_cause
-from pinfold.pins.inhibitor_links import inhibitor_path
 from pinfold.pods.desired import DesiredPod
 from pinfold.pods.device_locality import locate_device
-from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.formats.pod_names import full_names, similar_pod
 from pinfold.policies.eligibility import has_slice
 from pinfold.policies.host_units.conflicts import Confinement
@@ -60,6 +58,8 @@ from pinfold.reconcile.steps.reconciliation import Handlers
 from pinfold.status.node_view import NodeView
 from pinfold.support.log import log_event
 from pinfold.support.servers.health import HealthChecks
+lazy from pinfold.pins.inhibitor_links import inhibitor_path
+lazy from pinfold.pods.formats.manifests import decode_manifests
 
 _MIN_EXEC_BYTES = 64 << 10  # a new program needs more for its page tables and its stack
 _MATCH_VERSIONS = "use the same pinfold version for the agent and the command"

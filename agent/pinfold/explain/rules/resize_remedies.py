@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from pinfold.explain.rules.advice import LESS_STRICT
 from pinfold.model.cpuset import NodeMask
 from pinfold.model.devices import NodeDevices
 from pinfold.model.state import PodPhase, PodRecord, ResizeState
@@ -34,6 +33,7 @@ from pinfold.reconcile.preview import hint_for_infeasible_resize
 from pinfold.reconcile.queue_gate import OVER_QUEUE
 from pinfold.reconcile.steps.admissions import place, try_admit
 from pinfold.reconcile.steps.reconciliation import Reconciliation
+lazy from pinfold.explain.rules.advice import LESS_STRICT
 
 # A trial repeats every waiting resize, and competes with the reconcile loop for the interpreter.
 _MAX_NEIGHBORS = 12

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import count
 
-from pinfold.explain.rules.advice import advised
 from pinfold.explain.rules.resize_remedies import RemedyFinder
 from pinfold.model.pod import Pod
 from pinfold.model.problems import Problem, describe_failure
@@ -31,6 +30,7 @@ from pinfold.reconcile.queue_gate import AWAITING_QUEUE
 from pinfold.reconcile.steps.admissions import place
 from pinfold.reconcile.steps.reconciliation import Adviser, Handlers, Reconciliation
 from pinfold.reconcile.steps.resizes import try_resizes
+lazy from pinfold.explain.rules.advice import advised
 
 _MAX_ADVISED_PODS = 8  # rejected pods, and as many unplaced ones. The others are referred to `explain`.
 _MAX_REPEATED_RESIZES = 64  # the advised resizes times the waiting ones, all of which each trial repeats

@@ -15,7 +15,6 @@ from pinfold.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from pinfold.model.text.spelling import is_similar
 from pinfold.model.token_resource import CPU_TOKENS
 from pinfold.pods.lint.findings import LintFinding, LintSeverity
-from pinfold.pods.lint.resources import lint_preemptibility
 from pinfold.policies.pods.kai import PREEMPTIBILITY_LABEL
 from pinfold.policies.pods.known_keys import (
     NODE_POOL_LABEL,
@@ -28,6 +27,7 @@ from pinfold.policies.pods.known_keys import (
     find_meant_key,
     has_own_prefix,
 )
+lazy from pinfold.pods.lint.resources import lint_preemptibility
 
 UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE = "unknown-key", "misplaced-key", "invalid-value"
 UNCHECKED_KEYS = "unchecked-keys"

@@ -15,13 +15,13 @@ from pathlib import Path
 from pinfold.model.problems import UNKNOWN_POD, Problem, ProblemKind, advise, describe_failure
 from pinfold.model.queue import QUEUE_LABEL
 from pinfold.pods.desired import DesiredPod
-from pinfold.pods.formats.manifest_findings import is_manifest_problem, lint_manifest
-from pinfold.pods.formats.manifests import decode_manifests
 from pinfold.pods.lint.metadata import METADATA_RULES
 from pinfold.policies.feature_gates import FeatureGates
 from pinfold.policies.pods.cpu_preferences import valid_preferences
 from pinfold.support.file_sizes import FileTooLargeError, check_file_size
 from pinfold.support.parsing.documents import MAX_BYTES
+lazy from pinfold.pods.formats.manifest_findings import is_manifest_problem, lint_manifest
+lazy from pinfold.pods.formats.manifests import decode_manifests
 
 SUFFIXES = (".yaml", ".yml", ".json")
 _BACKUPS = ("~", ".bak", ".swp", ".orig", ".old", ".tmp", ".rpmsave", ".rpmnew", ".dpkg-old", ".dpkg-dist", ".dpkg-new")

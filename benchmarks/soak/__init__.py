@@ -12,5 +12,5 @@
 
 The C heap keeps growing ever more slowly after the warm-up, while Python's blocks stay flat, so a much longer run may
 report growth. `MALLOC_ARENA_MAX=2`, which the unit sets, helps. A single arena, `MALLOC_TRIM_THRESHOLD_`,
-`MALLOC_MMAP_THRESHOLD_` and `malloc_trim` bring no further gain.
+`MALLOC_MMAP_THRESHOLD_` and `malloc_trim` do not slow that growth further.
 """

@@ -11,8 +11,9 @@ from benchmarks.harness.problems import WrongResultError
 from tests.harness.agents import TWO_SOCKETS, Agent, launched
 
 
-def test_unit_and_image_set_the_same_malloc_arena_limit() -> None:
-    assert environment()["MALLOC_ARENA_MAX"] == read_image_environment(ROOT)["MALLOC_ARENA_MAX"] == "2"
+@pytest.mark.parametrize("name", ["MALLOC_ARENA_MAX", "MALLOC_MMAP_THRESHOLD_", "PYDANTIC_DISABLE_PLUGINS"])
+def test_unit_and_image_have_the_same_settings_that_save_memory(name: str) -> None:
+    assert environment()[name] == read_image_environment(ROOT)[name]
 
 
 @pytest.mark.parametrize(

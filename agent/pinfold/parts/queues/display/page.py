@@ -207,7 +207,7 @@ def _render_queues(view: AccountantView) -> Template:
         t'<li><i class="key limit"></i>limit</li>'
         t'<li class="soft">a bar without a limit ends at the total capacity</li></ul>'
     )
-    rows = list(_render_tree_rows(view, shown))
+    rows = join(t"", _render_tree_rows(view, shown))
     return (
         t'<section style="--columns:{len(shown)}"><h2>Queues</h2>{legend}<div class="tree">'
         t'<div class="row head"><span>queue, priority</span>{head}</div>{rows}</div></section>'

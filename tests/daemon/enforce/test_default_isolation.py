@@ -196,6 +196,7 @@ def test_in_a_boot_services_leave_the_pins_that_will_start(node):
 def test_a_boot_names_the_cgroup_that_it_cannot_restrict(node):
     node.pin("db.service", 2)
     node.settled()
+    node.kill()  # a running agent would write the new cgroup's cpuset
     node.host.cgroup("machine.slice")
     node.host.put("sys/fs/cgroup/machine.slice/cpuset.cpus", "damaged")
     assert reboot(node, failed=["cgroup machine.slice"])

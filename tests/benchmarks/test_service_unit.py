@@ -11,9 +11,12 @@ from benchmarks.harness.problems import WrongResultError
 from tests.harness.agents import TWO_SOCKETS, Agent, launched
 
 
-@pytest.mark.parametrize("name", ["MALLOC_ARENA_MAX", "MALLOC_MMAP_THRESHOLD_", "PYDANTIC_DISABLE_PLUGINS"])
-def test_unit_and_image_have_the_same_settings_that_save_memory(name: str) -> None:
-    assert environment()[name] == read_image_environment(ROOT)[name]
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("MALLOC_ARENA_MAX", "2"), ("MALLOC_MMAP_THRESHOLD_", "131072"), ("PYDANTIC_DISABLE_PLUGINS", "__all__")],
+)
+def test_unit_and_image_have_the_same_settings_that_save_memory(name: str, value: str) -> None:
+    assert environment()[name] == read_image_environment(ROOT)[name] == value
 
 
 @pytest.mark.parametrize(

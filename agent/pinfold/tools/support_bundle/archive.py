@@ -78,9 +78,11 @@ class SupportArchive:
         except OSError as error:
             raise ArchiveWriteError(f"{path}: {error.strerror}") from error
         table = json.dumps(contents, indent=1).encode()
+        # A reader must pass each earlier member, so the many small files of sysfs come last.
+        members = sorted(self._members.items(), key=lambda member: "/" in member[0])
         try:
             with os.fdopen(descriptor, "wb") as stream, tarfile.open(fileobj=stream, mode="w:gz") as tar:
-                for name, content in ((CONTENTS, table), *self._members.items()):
+                for name, content in ((CONTENTS, table), *members):
                     member = tarfile.TarInfo(f"{TOP}/{name}")
                     member.size, member.mode, member.mtime = len(content), 0o644, now_seconds
                     tar.addfile(member, io.BytesIO(content))

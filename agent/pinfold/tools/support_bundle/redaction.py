@@ -5,7 +5,6 @@ bundles. Decisions can therefore still be replayed, but names cannot be recovere
 removed, except for requests for isolated CPUs, CPU preferences, the predicted NUMA nodes and OpenShift's partition.
 """
 
-import hashlib
 import hmac
 import re
 from collections.abc import Mapping, Sequence
@@ -70,8 +69,10 @@ class Redaction:
         """
         if not text:
             return ""
-        digest = hmac.new(self.key, f"{kind}/{text}".encode(errors="surrogatepass"), hashlib.sha256).hexdigest()[:10]
-        return self._known.setdefault(text, f"{kind}-{digest}")
+        if text not in self._known:
+            digest = hmac.digest(self.key, f"{kind}/{text}".encode(errors="surrogatepass"), "sha256")
+            self._known[text] = f"{kind}-{digest.hex()[:10]}"
+        return self._known[text]
 
     def uid(self, text: str) -> str:
         """Return a pseudonym for a UID that may contain a user-chosen name. A UID in UUID format is returned unchanged."""
@@ -86,6 +87,8 @@ class Redaction:
 
     def text(self, text: str) -> str:
         """Return a message with all known names, and those of systemd units, replaced by their pseudonyms."""
+        if not text:
+            return ""
         text = _UNIT.sub(lambda match: f"{self.name(match[0], 'unit')}.{match[1]}", text)
         text = _POD_GROUP.sub(REDACTED, text)
         return _TOKEN.sub(lambda match: self._redact_token(match[0]), text)

@@ -112,9 +112,11 @@ def serialize_json_or_yaml(output_format: str, value: object) -> str:
 
 
 def _list_yaml_events(document: object) -> list[yaml.Event]:
-    """Return the events of `yaml.safe_dump` for a JSON value, in a fraction of its time: equal scalars share one event."""
+    """Return the events of `yaml.safe_dump` for a JSON value, in a fraction of its time: equal events are one object."""
     representer, resolver = yaml.representer.SafeRepresenter(), yaml.resolver.Resolver()
     events: list[yaml.Event] = [yaml.StreamStartEvent(), yaml.DocumentStartEvent()]
+    mapping_start, mapping_end = yaml.MappingStartEvent(None, None, True), yaml.MappingEndEvent()
+    sequence_start, sequence_end = yaml.SequenceStartEvent(None, None, True), yaml.SequenceEndEvent()
 
     @lru_cache(maxsize=None, typed=True)
     def make_scalar_event(scalar: object) -> yaml.Event:
@@ -124,16 +126,16 @@ def _list_yaml_events(document: object) -> list[yaml.Event]:
 
     def add(value: object) -> None:
         if isinstance(value, dict):
-            events.append(yaml.MappingStartEvent(None, None, True))
+            events.append(mapping_start)
             for key, member in value.items():
                 events.append(make_scalar_event(key))
                 add(member)
-            events.append(yaml.MappingEndEvent())
+            events.append(mapping_end)
         elif isinstance(value, list):
-            events.append(yaml.SequenceStartEvent(None, None, True))
+            events.append(sequence_start)
             for item in value:
                 add(item)
-            events.append(yaml.SequenceEndEvent())
+            events.append(sequence_end)
         else:
             events.append(make_scalar_event(value))
 

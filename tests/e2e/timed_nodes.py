@@ -257,7 +257,8 @@ class TimedNode:
             self._request_one_cpu(created)
 
             def read_reasons():
-                conditions = self._api.request("GET", f"{PODS}/{created['name']}")["status"]["conditions"]
+                status = self._api.request("GET", f"{PODS}/{created['name']}")["status"]
+                conditions = status.get("conditions", ())  # a container can print before the kubelet's first status
                 return [each.get("reason") for each in conditions if each["type"] == "PodResizePending"]
 
             reasons = wait_until(read_reasons, "the kubelet's rejection of a resize", **_OFTEN)

@@ -143,6 +143,7 @@ def _build_config(options: Options, kubelet_url: str) -> dict[str, Any]:
     config["node"] = {"root": kernel.MACHINE}
     config["sources"]["kubelet"]["url"] = kubelet_url
     config["metrics"]["address"] = "127.0.0.1"
+    config["enforcement"]["unplaced"] = "wait"  # the previous release has this value only from its chart
     if not options.uses_launcher:
         config["enforcement"]["cgroupRoot"] = write_watch.MOUNT
     if options.wait_seconds:

@@ -109,6 +109,14 @@ def test_replay_leaves_the_room_of_a_waiting_resize(tmp_path, cpus, is_admitted)
     assert list_events([last]) == ["admitted" if is_admitted else "unplaced"]
 
 
+def test_finished_pod_is_logged_only_while_the_state_has_it(tmp_path):
+    jobs = [DesiredPod(pod(f"job-{number}", cpu="1"), "kubelet", terminal=True) for number in range(20)]
+    finished = replace(A, terminal=True)
+    records = log_and_replay(tmp_path, [*jobs, A], [*jobs, finished], [*jobs, finished, B])
+    assert list_events(records) == ["admitted", "released", "admitted"]
+    assert [len(record["input"]["wanted"]) for record in records[1:]] == [1, 1, 1]
+
+
 def test_replay_preserves_isolated_cpu_annotations(tmp_path):
     node = start(NODE.machine, replace(NODE.config, isolated_cpus=CPUSet.parse("4-7")))
     asking = DesiredPod(replace(pod("asking", cpu="2"), annotations={PREFER_ISOLATED: "true"}), "kubelet")

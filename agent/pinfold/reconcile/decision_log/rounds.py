@@ -25,6 +25,7 @@ from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import Decision, Observation, Plan, ReconciliationScope, RejectedPod
 from pinfold.reconcile.pin_changes import PinHandler
 from pinfold.reconcile.steps.reconciliation import Handlers
+from pinfold.reconcile.wanted_pods import without_record
 from pinfold.support.parsing.fields import Field
 from pinfold.support.parsing.json_text import compact, encode_object
 
@@ -84,7 +85,7 @@ class RoundEncoder:
             given["written"] = _encode_actuation(made.seen, made.state)
         else:
             scope = ReconciliationScope.of(made.managers, made.state, made.seen)
-            given["wanted"] = self._encode_wanted(scope.wanted, made.state)
+            given["wanted"] = self._encode_wanted(_omit_finished(scope.wanted, made.state), made.state)
             given["seen"] = _encode_observation(made, made.seen, scope)
         if made.adoptions:
             given["adoptions"] = [encode_decision(each) for each in made.adoptions]
@@ -107,6 +108,12 @@ class RoundEncoder:
             last_position, last_listed = last.get(name, (0, None))
             encoded.append(last_position if listed == last_listed else _encode_desired(listed))
         return encoded
+
+
+def _omit_finished(wanted: Sequence[DesiredPod], state: State) -> list[DesiredPod]:
+    """A node can list thousands of finished pods. One affects a decision only while the state still has it."""
+    in_state = {*state.pods, *without_record(state)} if any(each.terminal for each in wanted) else ()
+    return [each for each in wanted if not each.terminal or each.pod.uid in in_state]
 
 
 def _split_inputs(made: DecisionRound) -> Tables:

@@ -31,6 +31,7 @@ from tests.tools.replay.recordings import (
     list_events,
     read_records,
     redacted,
+    to_records,
 )
 
 
@@ -115,6 +116,14 @@ def test_finished_pod_is_logged_only_while_the_state_has_it(tmp_path):
     records = log_and_replay(tmp_path, [*jobs, A], [*jobs, finished], [*jobs, finished, B])
     assert list_events(records) == ["admitted", "released", "admitted"]
     assert [len(record["input"]["wanted"]) for record in records[1:]] == [1, 1, 1]
+
+
+def test_finished_pod_is_logged_if_it_has_an_allocation_without_a_record():
+    admitted = decide_round(NODE, ROOM, Plan(State(EPOCH, grants=fresh(NODE))), Observation([A])).plan.state
+    seen = Observation([replace(A, terminal=True), B], cgroups_seen=True)
+    records = to_records([decide_round(NODE, ROOM, Plan(replace(admitted, pods={})), seen)])
+    assert len(records[-1]["input"]["wanted"]) == 2
+    assert differences(records) == []
 
 
 def test_replay_preserves_isolated_cpu_annotations(tmp_path):

@@ -25,7 +25,6 @@ from pinfold.reconcile.handlers import ask
 from pinfold.reconcile.observation import Decision, Observation, Plan, ReconciliationScope, RejectedPod
 from pinfold.reconcile.pin_changes import PinHandler
 from pinfold.reconcile.steps.reconciliation import Handlers
-from pinfold.reconcile.wanted_pods import without_record
 from pinfold.support.parsing.fields import Field
 from pinfold.support.parsing.json_text import compact, encode_object
 
@@ -112,8 +111,8 @@ class RoundEncoder:
 
 def _omit_finished(wanted: Sequence[DesiredPod], state: State) -> list[DesiredPod]:
     """A node can list thousands of finished pods. One affects a decision only while the state still has it."""
-    in_state = {*state.pods, *without_record(state)} if any(each.terminal for each in wanted) else ()
-    return [each for each in wanted if not each.terminal or each.pod.uid in in_state]
+    tables = (state.pods, *state.grants.allocation_maps)
+    return [each for each in wanted if not each.terminal or any(each.pod.uid in table for table in tables)]
 
 
 def _split_inputs(made: DecisionRound) -> Tables:

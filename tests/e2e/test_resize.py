@@ -21,11 +21,6 @@ cd /sys/fs/cgroup/cpuset$(cat /proc/$0/cpuset)
 mkdir ../sandbox && cp ../cpuset.cpus ../cpuset.mems ../sandbox
 for pid in $(cat cgroup.procs); do echo $pid > ../sandbox/cgroup.procs; done
 """
-# Fills a limit of 128Mi with a file, and then reads that without a pause.
-READ_FILE = """
-trap exit TERM; dd if=/dev/zero of=/data/$HOSTNAME bs=1M count=96 conv=fsync; echo filled
-while cat /data/$HOSTNAME > /dev/null; do :; done
-"""
 
 
 def count_drift_repairs(cluster):

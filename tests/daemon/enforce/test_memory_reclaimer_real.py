@@ -5,12 +5,13 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from pinfold.isolation.watch import WRITES, ChangeWatch
 from pinfold.model.cgroup_names import Driver
 from pinfold.model.pod import QOSClass
 from tests.daemon.enforce.kubelet_node import KubeletNode, beside  # noqa: F401
@@ -111,11 +112,14 @@ def db(beside: KubeletNode, tmp_path: Path) -> Iterator[Database]:  # noqa: F811
 
 
 def test_agent_changes_nothing_and_says_that_it_cannot_help(db: Database) -> None:
-    db.report(NEW_MIB, FIRST_MIB)
-    db.node.agent.until_logged("only cgroup v2 on Linux 5.19 or later can reclaim cache")
-    db.node.agent.control.call("look", {})
+    """The usage would not show a reclaim: the reader refills its cache, and the kernel may drop clean pages at any time."""
+    with closing(ChangeWatch()) as watch:
+        assert watch.watch({str(db.pod): WRITES, str(db.container): WRITES}) == {WRITES}
+        db.report(NEW_MIB, FIRST_MIB)
+        db.node.agent.until_logged("only cgroup v2 on Linux 5.19 or later can reclaim cache")
+        db.node.agent.control.call("look", {})
+        assert not watch.wait(0, is_ignored=lambda name: False), "the agent has written to a memory cgroup"
     assert db.node.agent.log().count("cannot complete the memory decrease") == 1
-    assert min(db.read("usage_in_bytes")) > FILE_MIB * MIB
     db.wait_for_limits(FIRST_MIB)
 
 

@@ -32,8 +32,13 @@ class MeteredNode(Node):
         self.online, self.has_psi = set(range(8)), True
         (folder / "proc").mkdir()
 
-    def elapse(self, *, own=0.0, others=0.0, full=0.0, steal=0.0, throttled=0, pod_throttled=0):
-        """Advance one period, add the given seconds to the CPU counters of pod `db`, and make the agent take a sample."""
+    def elapse(self, **amounts):
+        """Advance one period, and make the agent take a sample."""
+        self.advance(**amounts)
+        self.call("look")
+
+    def advance(self, *, own=0.0, others=0.0, full=0.0, steal=0.0, throttled=0, pod_throttled=0):
+        """Advance one period, and add the given seconds to the CPU counters of pod `db`."""
         self.now += PERIOD
         idle = PERIOD - (own + others + steal) / 2
         now = self.counters
@@ -45,7 +50,6 @@ class MeteredNode(Node):
             (each / "cpu.stat").write_text(f"usage_usec {now['own'] * 1e6:.0f}\nnr_throttled {periods}\n")
             pressure = f"some avg10=0.00 total={self.now * 1e6:.0f}\nfull avg10=0.00 total={now['full'] * 1e6:.0f}\n"
             (each / "cpu.pressure").write_text(pressure if self.has_psi else pressure.partition("full")[0])
-        self.call("look")
 
     def call(self, method, **params):
         return self.daemon.call(method, params)

@@ -6,6 +6,7 @@ import click
 import pytest
 
 from pinfold.commands.status import filter_status, format_node_status
+from pinfold.explain.cpu_activity import read_cpu_times
 from pinfold.model.cgroup_settings import Settings
 from pinfold.model.cpuset import CPUSet
 from pinfold.status.page_routes import StatusPage
@@ -48,6 +49,20 @@ def test_interference_is_unknown_after_only_one_sample(node):
 def test_contention_within_a_container_is_not_reported_as_interference(node):
     node.elapse(own=20.0)  # `some` of cpu.pressure is 100 %
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
+
+
+def test_delay_of_the_agent_before_a_sample_is_not_reported_as_interference(node, monkeypatch):
+    """The first sample imports the reader, which takes a second on a busy node."""
+
+    def read_late(root, *, virtual):
+        node.advance()
+        return read_cpu_times(root, virtual=virtual)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("pinfold.daemon.observe.interference.read_cpu_times", read_late)
+        node.elapse()
+    node.elapse()
+    assert (node.shares(), node.reading()["windowSeconds"]) == (("quiet", 0.0, 0.0, 0.0), 30.0)
 
 
 def test_shared_container_is_not_measured(node):

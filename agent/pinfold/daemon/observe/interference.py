@@ -103,8 +103,8 @@ class InterferenceMeter(Feature):
         hierarchy, tracks = self._enforcement.hierarchy, dict(self.interference.tracks)
         if hierarchy is None or not tracks:
             return
-        now_seconds = self._clock()
         times = read_cpu_times(self._root, virtual=self._is_virtual_machine)
+        now_seconds = self._clock()  # after the first read, whose import would otherwise count as other tasks' time
         for owner, track in tracks.items():
             if isinstance(track, MeasurementHistory):
                 subject = track.subject

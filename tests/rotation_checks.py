@@ -336,7 +336,7 @@ CHECKS = {
     ),
     "vm:isolation": Check(
         "8",
-        8,
+        9,
         "vm:isolation",
         (
             "agent/pinfold/daemon/enforce/host_isolation.py",

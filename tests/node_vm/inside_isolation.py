@@ -22,7 +22,6 @@ KEY = Path("/etc/pinfold/config.d/isolation.yaml")
 OFF = "enforcement: {hostIsolation: false}\n"
 WORKQUEUES = Path("/sys/devices/virtual/workqueue/cpumask")
 BUSY = ("sh", "-c", "while :; do :; done")
-MEASURE_SECONDS = 5.0
 UNITS = Path("/etc/systemd/system")
 SLEEP = "[Service]\nType=exec\nExecStart=/bin/sleep infinity\n"
 
@@ -78,8 +77,12 @@ def set_affinity(irq: str, cpus: str) -> None:
     Path("/proc/irq", irq.removeprefix("IRQ "), "smp_affinity_list").write_text(cpus)
 
 
-def owner() -> dict[str, float]:
-    """Return the CPU usage and the PSI `full` stall time of the pinned container, in percent."""
+def owner(seconds: float) -> dict[str, float]:
+    """Return the CPU usage and the PSI `full` stall time of the pinned container, in percent.
+
+    The kernel updates the usage on the container's CPU, which waits for the emulator's only thread while this CPU reads it.
+    So the usage can be wrong by a time slice of 100 ms, and a bound of 1% needs much more than 10 s.
+    """
     group = scope_of("db", "main")
 
     def counters() -> tuple[float, int, int]:
@@ -87,7 +90,7 @@ def owner() -> dict[str, float]:
         return time.monotonic() * 1e6, usage, int((group / "cpu.pressure").read_text().rpartition("total=")[2])
 
     before = counters()
-    time.sleep(MEASURE_SECONDS)
+    time.sleep(seconds)
     wall, usage, full = (after - first for first, after in zip(before, counters(), strict=True))
     return {"share": round(100 * usage / wall, 2), "full": round(100 * full / wall, 2)}
 
@@ -117,9 +120,10 @@ def busy_service() -> Any:
     # A scope, because a service would keep its only CPU.
     noise = subprocess.Popen(["systemd-run", "--scope", "--unit=noise", "taskset", "--cpu-list", cpu, *BUSY])
     until(lambda: Path(f"/proc/{noise.pid}/comm").read_text() == "sh\n", "the noise")
-    without = owner()
+    without = owner(seconds=5)
     set_key(on=True)
-    seen = {"without": without, "with": owner(), "host": host(), "status": status(), "delivered": delivered()}
+    isolated = owner(seconds=30)
+    seen = {"without": without, "with": isolated, "host": host(), "status": status(), "delivered": delivered()}
     seen["noise"] = sorted(os.sched_getaffinity(noise.pid))
     sh("systemctl", "kill", procs.parent.name)
     sh("systemctl", "stop", "noise.scope")

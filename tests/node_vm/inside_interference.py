@@ -11,7 +11,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +66,17 @@ def install_spinner() -> None:
     segment = struct.pack("<IIQQQQQQ", 1, 5, 0, base, base, 120 + len(code), 120 + len(code), 4096)
     Path(SPIN).write_bytes(header + segment + code)
     Path(SPIN).chmod(0o755)
+
+
+def confine_host() -> None:
+    """Move all threads to the reserved CPUs, so that the test decides what runs on the others.
+
+    Before Linux 6.2, `systemd.cpu_affinity=` would end when the agent's unit enables the cpuset controller.
+    """
+    Path("/sys/devices/virtual/workqueue/cpumask").write_text("3")
+    for thread in Path("/proc").glob("[0-9]*/task/*"):
+        with suppress(OSError):  # it has exited, or the kernel has bound it
+            os.sched_setaffinity(int(thread.name), {0, 1})
 
 
 def run_in(name: str, container: str) -> None:
@@ -135,6 +146,7 @@ def start() -> Any:
     )
     started = sh("systemctl", "start", "pinfold", seconds=300)
     before = until(lambda: len((now := status())["pods"]) == 2 and now, "two pods")
+    confine_host()
     run_in("db", "main")
     run_in("team", "own")
     until(lambda: Path("/run/db-main").read_text() and Path("/run/team-own").read_text(), "two containers")

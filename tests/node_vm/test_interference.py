@@ -18,13 +18,12 @@ pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:interference"), pytes
 
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
-    boots = ("systemd.cpu_affinity=0-1",)  # the test decides what runs on exclusive CPUs
     guides = {
         "queues": sections(guide_path("teams.md"))["1. Define the queues"],
         "services": bash_blocks("teams.md", "4. Add services"),
     }
     return run_scenario(
-        "inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=boots, guides=guides
+        "inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=("",), guides=guides
     )
 
 

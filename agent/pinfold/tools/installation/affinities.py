@@ -8,8 +8,7 @@ corrects both.
 If a command of `pinfold exec` outlives the removal, the controller is disabled only when it ends. Before Linux 6.2, the units
 that have an affinity must then be restarted.
 
-If the service is installed without the Debian package on a kernel before 6.2, the units that have an affinity must be restarted
-after the agent's first start.
+The offline bundle's installer does not start the agent, so it corrects nothing (docs/guides/cpus.md).
 """
 
 import os

@@ -257,11 +257,12 @@ def hand_pinned_units() -> Any:
     seen["later"] = sh("systemctl", "start", "later")
     until(lambda: affinities("plain") == {"plain": seen["isolated"]["plain"]}, "the restarted service")
     seen["restarted"] = affinities(*running, "task-a@1", "numa", "later")
-    # systemd starts a transient unit at once, so its first start may fail.
+    # Without a timer, the start would race with the agent, and a failed transient unit gets no CPU.
     transient = ("--unit=sudden", "--service-type=exec", f"--property=CPUAffinity={second}", "sleep", "infinity")
-    seen["first start"] = sh("systemd-run", *transient)["code"]
+    sh("systemd-run", "--on-active=1d", *transient)
     until(lambda: second in CPUSet.parse(host()["system.slice"]), "the CPU of the transient unit")
-    seen["transient"] = sh("systemctl", "restart", "sudden") | affinities("sudden")
+    seen["transient"] = sh("systemctl", "start", "sudden") | affinities("sudden")
+    sh("systemctl", "stop", "sudden.timer")
     sh("systemd-run", "--unit=vm", "--slice=machine.slice", "sleep", "infinity")
     began = time.monotonic()
     until(lambda: affinities("vm")["vm"] == seen["isolated"]["plain"], "the new slice", interval=0.05)
@@ -275,7 +276,7 @@ def hand_pinned_units() -> Any:
     seen["restored"] = affinities(*running)
     began, nodes = time.monotonic(), {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
     bus = SystemdBus(timeout_seconds=240.0)
-    names = bus.list_unit_names(["aff.*", "later.*", "numa.*", "plain.*", "rt*.slice", "sudden.*", "task-*"])
+    names = bus.list_unit_names(["aff.*", "later.*", "numa.*", "plain.*", "rt*.slice", "sudden.service", "task-*"])
     from_systemd = query_unit_settings(bus, names)
     seen["systemd seconds"] = round(time.monotonic() - began, 1)
     cgroups = [str(path.relative_to(CGROUP)) for path in find_cgroups("*.service")]

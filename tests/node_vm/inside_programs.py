@@ -43,7 +43,7 @@ class GuestNode:
         return self._server.pods[name].get("status", {}).get("containerStatuses", [{}])[0]
 
     def kill_agent(self) -> None:
-        run("systemctl", "kill", "--signal=KILL", "pinfold")
+        run("systemctl", "kill", "--signal=KILL", "--kill-whom=main", "pinfold")
         run("systemctl", "stop", "pinfold")  # before systemd restarts it
 
     def compare_threads(self) -> dict[str, Any]:

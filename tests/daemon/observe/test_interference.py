@@ -52,7 +52,7 @@ def test_contention_within_a_container_is_not_reported_as_interference(node):
 
 
 def test_delay_of_the_agent_before_a_sample_is_not_reported_as_interference(node, monkeypatch):
-    """The first sample imports the reader, which takes a second on a busy node."""
+    """The first sample imports the reader before it can read the counters."""
 
     def read_late(root, *, virtual):
         node.advance()
